@@ -30,8 +30,8 @@ use crate::mailbox::combiner::Combiner;
 use crate::mailbox::inbox::{Inbox, Weighted};
 use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
+use crate::replica::handle::Shards;
 use crate::replica::lagging::{CatchUpInput, Compacted};
-use crate::replica::shard::Shards;
 use crate::replica::snapshots::SnapshotRequest;
 
 /// The limit on all backlogs of a node.

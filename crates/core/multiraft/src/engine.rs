@@ -47,9 +47,9 @@ use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
 use crate::replica::change_replicas::{ChangeReplicas, ChangeReplicasStatus};
 use crate::replica::group::Group;
+use crate::replica::handle::{ReplicaHandle, Shards};
 use crate::replica::lagging::CatchUpInput;
 use crate::replica::restore::{OpenReplicaError, restore};
-use crate::replica::shard::{Shard, Shards};
 use crate::replica::snapshots::{SnapshotRequest, StagedSnapshots};
 use crate::request::{Proposal, ReadGrant, ReadIndexRequest};
 
@@ -184,7 +184,7 @@ impl Engine {
         store: ShardStore,
         recovered: Option<RecoveredGroup>,
         scrub: bool,
-    ) -> Result<Arc<Shard>, OpenReplicaError> {
+    ) -> Result<Arc<ReplicaHandle>, OpenReplicaError> {
         let machine = match StateMachine::load(&store, None) {
             Err(ApplyError::Storage(error)) if error.is_damage() || error.is_transient() => {
                 Err(ApplyError::Storage(error))
@@ -203,7 +203,7 @@ impl Engine {
         &self,
         store: ShardStore,
         inherited: &[(RowKey, Bytes)],
-    ) -> Result<Arc<Shard>, OpenReplicaError> {
+    ) -> Result<Arc<ReplicaHandle>, OpenReplicaError> {
         let machine = StateMachine::load(&store, Some(inherited))?;
         self.start_replica(store, Ok(machine), None, false)
     }
@@ -214,7 +214,7 @@ impl Engine {
         machine: Result<StateMachine, ApplyError>,
         recovered: Option<RecoveredGroup>,
         scrub: bool,
-    ) -> Result<Arc<Shard>, OpenReplicaError> {
+    ) -> Result<Arc<ReplicaHandle>, OpenReplicaError> {
         let header = store.header();
         let group = header.group;
         let replica = Replica { id: header.replica, node: self.node };
@@ -234,7 +234,7 @@ impl Engine {
         }
         let (span, epoch) = (header.span.clone(), header.shard_epoch);
         let changes = self.shards.changes.clone();
-        let mut shard = Shard::new(group, replica, span, epoch, store.reader(), changes);
+        let mut shard = ReplicaHandle::new(group, replica, span, epoch, store.reader(), changes);
         shard.restored_commit = raft.commit();
         let shard = Arc::new(shard);
         let event_loop = self.event_loop(group).clone();

@@ -35,7 +35,7 @@ use crate::mailbox::combiner::LoopBody;
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::input::Input;
 use crate::replica::group::Group;
-use crate::replica::shard::Leadership;
+use crate::replica::handle::Leadership;
 use crate::request::{Proposal, ProposalOutcome, ProposalRejection, ReadGrant, ReadIndexRequest};
 
 fn carries_entries(envelope: &Envelope) -> bool {

@@ -53,11 +53,11 @@ pub use limits::EngineLimits;
 pub use log_writer::LogProgress;
 pub use metrics::EngineMetrics;
 pub use replica::change_replicas::{ChangeReplicas, ChangeReplicasStatus};
+pub use replica::handle::damage::StateDamage;
+pub use replica::handle::{Leadership, ReplicaHandle, ShardStats, Shards};
 pub use replica::kept_copy::keep_copy;
 pub use replica::key_sampler::KeySampler;
 pub use replica::restore::{OpenReplicaError, reset_conflicting_logs, restored};
-pub use replica::shard::damage::StateDamage;
-pub use replica::shard::{Leadership, Shard, ShardStats, Shards};
 pub use replica::snapshots::{SnapshotRequest, StagedSnapshots};
 pub use request::{
     CancelFlag, Proposal, ProposalOutcome, ProposalRejection, ReadGrant, ReadIndexRequest,

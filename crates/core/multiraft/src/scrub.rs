@@ -18,7 +18,7 @@ use tracing::{info, warn};
 
 use crate::error::ScrubError;
 use crate::panic_guard::guarded;
-use crate::{Engine, Shard};
+use crate::{Engine, ReplicaHandle};
 
 /// The node record that holds the last run's boot id, or marks a clean shutdown.
 const RECORD: &str = "last-run";
@@ -95,7 +95,7 @@ fn classify_last_run(before: Option<&[u8]>, this_boot: Option<&str>) -> LastRun 
 }
 
 /// Runs the startup scrub of each replica in turn, unthrottled.
-pub fn scrub_before_service(engine: &Engine, shards: &[Arc<Shard>]) {
+pub fn scrub_before_service(engine: &Engine, shards: &[Arc<ReplicaHandle>]) {
     for shard in shards {
         let started = Instant::now();
         let outcome = scrub(engine, shard, |_| {});
@@ -105,7 +105,7 @@ pub fn scrub_before_service(engine: &Engine, shards: &[Arc<Shard>]) {
     }
 }
 
-fn scrub(engine: &Engine, shard: &Shard, pace: fn(u64)) -> Result<(), ScrubError> {
+fn scrub(engine: &Engine, shard: &ReplicaHandle, pace: fn(u64)) -> Result<(), ScrubError> {
     loop {
         match guarded(|| shard.reader.scrub(pace))? {
             Err(error) if error.is_fatal() => engine.fail(&error),

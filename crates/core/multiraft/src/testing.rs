@@ -24,7 +24,7 @@ use crate::fatal::FatalHook;
 use crate::limits::EngineLimits;
 use crate::metrics::EngineMetrics;
 use crate::{
-    AckPolicy, CancelFlag, Engine, EngineOptions, Outbox, Proposal, ProposalOutcome, Shard,
+    AckPolicy, CancelFlag, Engine, EngineOptions, Outbox, Proposal, ProposalOutcome, ReplicaHandle,
 };
 
 /// The group of a test that needs only one.
@@ -209,13 +209,13 @@ impl Node {
         voters: u64,
         recovered: Option<RecoveredGroup>,
         scrub: bool,
-    ) -> Arc<Shard> {
+    ) -> Arc<ReplicaHandle> {
         let store = store(&self.sled, &self.budget, group, voters);
         self.engine.add(store, recovered, scrub).unwrap()
     }
 
     /// Adds a replica and makes it the leader of `voters`.
-    pub fn lead(&self, group: GroupId, voters: u64) -> Arc<Shard> {
+    pub fn lead(&self, group: GroupId, voters: u64) -> Arc<ReplicaHandle> {
         let shard = self.add(group, voters, None, false);
         self.engine.campaign(group);
         wait("it leads", || shard.leadership().is_leader);
@@ -295,7 +295,7 @@ pub fn put(group: GroupId, key: &str, bytes: usize) -> bytes::Bytes {
 }
 
 /// Writes the row `key` and waits until a checkpoint holds it.
-pub fn checkpoint(node: &Node, shard: &Shard) {
+pub fn checkpoint(node: &Node, shard: &ReplicaHandle) {
     let written = node.propose(shard.group, put(shard.group, "key", 200 << 10));
     let Ok(ProposalOutcome::Applied { at, .. }) = written.blocking_recv() else {
         panic!("not applied")

@@ -278,7 +278,7 @@ fn noop(index: u64, term: u64) -> Entry {
 }
 
 /// Checks that `poison` stops only that replica, and that its node still knows the leader.
-fn stops_only_its_replica(node: &Node, shard: &Shard, poison: Vec<Entry>) {
+fn stops_only_its_replica(node: &Node, shard: &ReplicaHandle, poison: Vec<Entry>) {
     let other = node.lead(GroupId(2), 1);
     deliver(node, 3, 2, 2, poison);
     wait("it is damaged", || shard.is_damaged());

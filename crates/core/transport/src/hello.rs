@@ -6,7 +6,7 @@ use quorate_proto::version::{VERSION, build};
 use quorate_raft::NodeId;
 
 use super::watermarks::StartId;
-use super::{Lane, PeerTarget, TransportState, peer_auth};
+use super::{LinkKind, PeerTarget, TransportState, peer_auth};
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -55,10 +55,10 @@ pub struct PeerHello {
     pub etcd_urls: BTreeMap<String, String>,
 }
 
-pub(super) fn lane_to_wire(lane: Lane) -> wire::Lane {
+pub(super) fn lane_to_wire(lane: LinkKind) -> wire::Lane {
     match lane {
-        Lane::Control => wire::Lane::Control,
-        Lane::Bulk => wire::Lane::Bulk,
+        LinkKind::Control => wire::Lane::Control,
+        LinkKind::Bulk => wire::Lane::Bulk,
     }
 }
 

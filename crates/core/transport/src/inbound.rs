@@ -4,7 +4,7 @@ use futures::future::BoxFuture;
 use quorate_proto::raft::v1::GossipMessage;
 use quorate_raft::{Envelope, GroupId, NodeId, ReplicaId};
 
-use super::Lane;
+use super::LinkKind;
 use super::hello::PeerHello;
 use super::snapshot::{SnapshotHeader, SnapshotSink};
 
@@ -21,7 +21,7 @@ pub trait Inbound: Send + Sync + 'static {
     fn rolled_back(&self, reason: &str);
 
     /// Delivers the messages of one frame from an accepted peer.
-    fn deliver(&self, from: NodeId, lane: Lane, messages: Vec<Envelope>);
+    fn deliver(&self, from: NodeId, lane: LinkKind, messages: Vec<Envelope>);
 
     /// Delivers a gossip message from an accepted peer.
     fn deliver_gossip(&self, _from: NodeId, _message: GossipMessage) {}

@@ -111,14 +111,14 @@ const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// The connection that carries a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Lane {
+pub enum LinkKind {
     /// Small messages, unordered.
     Control,
     /// Appends and snapshot announcements, in the order sent.
     Bulk,
 }
 
-impl Lane {
+impl LinkKind {
     /// The name shown to operators.
     #[must_use]
     fn name(self) -> &'static str {

@@ -20,7 +20,7 @@ use super::peer::{LinkState, Peer};
 use super::peer_auth::{MISMATCH_LINGER, Transcript, UNTRUSTED_MESSAGE_CHARS_MAX};
 use super::roster::RosterEncoder;
 use super::watermarks::StartId;
-use super::{Answer, Lane, PeerHello, PeerTarget, TransportState, dial, hello};
+use super::{Answer, LinkKind, PeerHello, PeerTarget, TransportState, dial, hello};
 
 /// The size limit of a response. The largest is a Hello.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
@@ -42,8 +42,8 @@ const BORROW_MAX: Duration = Duration::from_secs(30);
 
 /// Starts the two links to a new peer.
 pub(super) fn spawn(shared: &Arc<TransportState>, peer: &Arc<Peer>) {
-    let control = Link::new(shared, peer, Lane::Control, &peer.control);
-    let bulk = Link::new(shared, peer, Lane::Bulk, &peer.bulk);
+    let control = Link::new(shared, peer, LinkKind::Control, &peer.control);
+    let bulk = Link::new(shared, peer, LinkKind::Bulk, &peer.bulk);
     shared.runtime.spawn(control.run());
     shared.runtime.spawn(bulk.run());
 }
@@ -72,7 +72,7 @@ fn stream_failed(status: tonic::Status) -> LinkOutcome {
 struct Link<Q> {
     shared: Arc<TransportState>,
     peer: Arc<Peer>,
-    lane: Lane,
+    lane: LinkKind,
     outbox: Arc<Outbox<Q>>,
     /// Notified when a handshake succeeds.
     established: Notify,
@@ -82,7 +82,7 @@ impl<Q: LaneQueue> Link<Q> {
     fn new(
         shared: &Arc<TransportState>,
         peer: &Arc<Peer>,
-        lane: Lane,
+        lane: LinkKind,
         outbox: &Arc<Outbox<Q>>,
     ) -> Self {
         let (shared, peer, outbox) = (Arc::clone(shared), Arc::clone(peer), Arc::clone(outbox));
@@ -456,7 +456,7 @@ impl<Q: LaneQueue> Link<Q> {
     }
 
     fn is_control(&self) -> bool {
-        self.lane == Lane::Control
+        self.lane == LinkKind::Control
     }
 }
 

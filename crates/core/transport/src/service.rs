@@ -25,7 +25,8 @@ use super::peer::Peer;
 use super::peer_auth::{PeerCredentials, PendingChallenge};
 use super::roster::RosterDecoder;
 use super::{
-    AskHandler, Lane, PEER_MESSAGE_BYTES_MAX, Transport, TransportState, convert, dial, snapshot,
+    AskHandler, LinkKind, PEER_MESSAGE_BYTES_MAX, Transport, TransportState, convert, dial,
+    snapshot,
 };
 
 /// The minimum interval between acknowledgements.
@@ -171,8 +172,8 @@ impl wire::peer_server::Peer for PeerService {
             return Err(Status::invalid_argument("a link must open with a Hello"));
         };
         let lane = match hello.lane() {
-            wire::Lane::Control => Lane::Control,
-            wire::Lane::Bulk => Lane::Bulk,
+            wire::Lane::Control => LinkKind::Control,
+            wire::Lane::Bulk => LinkKind::Bulk,
             wire::Lane::Snapshot | wire::Lane::Unspecified => {
                 return Err(Status::invalid_argument(
                     "a link must use the control or the bulk lane",
@@ -232,7 +233,7 @@ struct PendingLink {
     service: PeerService,
     shared: Arc<TransportState>,
     hello: wire::Hello,
-    lane: Lane,
+    lane: LinkKind,
     on_authenticated: OnAuthenticated,
     responses: mpsc::Sender<Result<wire::LinkResponse, Status>>,
 }
@@ -295,7 +296,7 @@ fn refusal(
 struct LinkReader {
     shared: Arc<TransportState>,
     peer: Arc<Peer>,
-    lane: Lane,
+    lane: LinkKind,
     responses: mpsc::Sender<Result<wire::LinkResponse, Status>>,
     connection: ConnectionGuard,
 }
@@ -335,7 +336,7 @@ impl LinkReader {
         let (mut ack_due, mut owes_ack) = (std::pin::pin!(sleep_until(Instant::now())), false);
         loop {
             let next = async {
-                if self.lane == Lane::Bulk
+                if self.lane == LinkKind::Bulk
                     && let Some(room) = self.shared.inbound.bulk_backpressure()
                 {
                     room.await;

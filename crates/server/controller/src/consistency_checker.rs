@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_multiraft::panic_guard::guarded;
-use quorate_multiraft::{Engine, Shard};
+use quorate_multiraft::{Engine, ReplicaHandle};
 use quorate_placement::NodeReports;
 use quorate_proto::raft::v1::{AuditRequest, AuditResponse, OutvoteRequest};
 use quorate_proto::v1::{ClusterMap, MapReplica, MapReplicaRole, ReplicaCheck, ReplicaVerdict};
@@ -87,7 +87,7 @@ pub(crate) async fn check_replica(
 
 /// Returns whether a replica's rows match its digest, and records the damage if not. Returns `None`
 /// if the check could not run.
-pub(crate) fn verify_rows(engine: &Engine, shard: &Shard) -> Option<bool> {
+pub(crate) fn verify_rows(engine: &Engine, shard: &ReplicaHandle) -> Option<bool> {
     match guarded(|| shard.reader.verify()) {
         Ok(Ok(())) => return Some(true),
         Ok(Err(error)) if error.is_transient() => return None,
@@ -114,7 +114,11 @@ pub async fn run(ctx: Arc<ControllerContext>) {
 }
 
 /// Checks each recently used replica in turn, pausing for `pause_factor` times the time taken.
-async fn check_periodically(engine: &Arc<Engine>, pause_factor: u32, audit: fn(&Engine, &Shard)) {
+async fn check_periodically(
+    engine: &Arc<Engine>,
+    pause_factor: u32,
+    audit: fn(&Engine, &ReplicaHandle),
+) {
     let mut checked = BTreeMap::new();
     loop {
         sleep(CHECK_INTERVAL).await;

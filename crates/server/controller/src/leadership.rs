@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::counter::Counter;
-use quorate_multiraft::{Engine, Shard};
+use quorate_multiraft::{Engine, ReplicaHandle};
 use quorate_placement::may_lead;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::Departure;
@@ -95,7 +95,8 @@ async fn evict_for_fault(
     history: &mut TransferHistory,
     terms: &mut ObservedTerms,
 ) -> usize {
-    let is_due = |shard: &Arc<Shard>| shard.leadership().is_leader && history.is_due(shard.group);
+    let is_due =
+        |shard: &Arc<ReplicaHandle>| shard.leadership().is_leader && history.is_due(shard.group);
     if !node_ctx.engine.shards().all().values().any(is_due) {
         return 0;
     }
@@ -147,7 +148,8 @@ async fn evict_for_space(
     since: Instant,
     history: &mut TransferHistory,
 ) {
-    let is_due = |shard: &Arc<Shard>| shard.leadership().is_leader && history.is_due(shard.group);
+    let is_due =
+        |shard: &Arc<ReplicaHandle>| shard.leadership().is_leader && history.is_due(shard.group);
     if !node_ctx.engine.shards().all().values().any(is_due) {
         return;
     }
@@ -217,7 +219,7 @@ async fn transfer_to_preferred(
         let since = connected.get(&node).map(|(_, since)| *since);
         since.filter(|since| since.elapsed() >= SETTLED_AFTER)
     };
-    let elsewhere = |shard: &Arc<Shard>| {
+    let elsewhere = |shard: &Arc<ReplicaHandle>| {
         shard.leadership().is_leader
             && map.preferred_leader(shard.group).is_some_and(|leader| leader.node != node_ctx.node)
     };

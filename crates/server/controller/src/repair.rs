@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_multiraft::panic_guard::guarded;
-use quorate_multiraft::{RepairStep, Shard, StateDamage};
+use quorate_multiraft::{RepairStep, ReplicaHandle, StateDamage};
 use quorate_proto::version::REPAIR_LEVEL;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_state_machine::owned_value;
@@ -59,7 +59,7 @@ pub async fn run(ctx: Arc<ControllerContext>, spare_copies: SpareCopies) {
     }
 }
 
-fn needs_repair(shard: &Shard) -> bool {
+fn needs_repair(shard: &ReplicaHandle) -> bool {
     !shard.is_damaged() && (shard.is_paused() || shard.state_damage().is_some())
 }
 
@@ -85,7 +85,7 @@ enum Blocks {
 
 impl Repair {
     /// Returns the replica while it needs a repair.
-    fn shard(&self) -> Option<Arc<Shard>> {
+    fn shard(&self) -> Option<Arc<ReplicaHandle>> {
         let shard = self.ctx.node_ctx.engine.shards().get(self.group);
         shard.filter(|shard| shard.replica.id == self.replica && needs_repair(shard))
     }
@@ -126,13 +126,13 @@ impl Repair {
         }
     }
 
-    async fn resume(&self, shard: &Shard) {
+    async fn resume(&self, shard: &ReplicaHandle) {
         if shard.is_paused() {
             self.ctx.node_ctx.engine.repair(self.group, RepairStep::Resume).await;
         }
     }
 
-    async fn repair_blocks(&self, shard: &Arc<Shard>) -> Blocks {
+    async fn repair_blocks(&self, shard: &Arc<ReplicaHandle>) -> Blocks {
         let checkpoint = || timeout(CHECKPOINT_TIMEOUT, shard.checkpoint());
         let has_room = self.ctx.node_ctx.disk.level() < DiskLevel::Critical;
         // This also opens the rows of a replica that has started without them.
@@ -168,7 +168,7 @@ impl Repair {
         Blocks::Readable
     }
 
-    async fn examine(&self, shard: &Arc<Shard>) -> Result<Vec<Patch>, Blocks> {
+    async fn examine(&self, shard: &Arc<ReplicaHandle>) -> Result<Vec<Patch>, Blocks> {
         let reader = shard.reader.clone();
         let examined = spawn_blocking(move || guarded(|| reader.examine(owned_value))).await;
         match examined.map_err(|_| Blocks::Incomplete)? {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_bugs::{CrashPoint, crash_point};
 use quorate_multiraft::panic_guard::guarded;
-use quorate_multiraft::{Shard, replica_init};
+use quorate_multiraft::{ReplicaHandle, replica_init};
 use quorate_placement::resharding::speedup;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, MapRecovery, MapReplica, MapResharding, MapShard};
@@ -67,7 +67,7 @@ struct ChildStart {
 /// A split or merge whose children this node can copy now.
 struct Job<'m> {
     resharding: &'m MapResharding,
-    parents: Vec<Arc<Shard>>,
+    parents: Vec<Arc<ReplicaHandle>>,
     missing: Vec<ShardInit>,
     start: ChildStart,
     urgency: Urgency,
@@ -136,7 +136,7 @@ impl ChildBuilder {
         Ok(())
     }
 
-    fn parents(&self, resharding: &MapResharding) -> Vec<Arc<Shard>> {
+    fn parents(&self, resharding: &MapResharding) -> Vec<Arc<ReplicaHandle>> {
         let here = |id: &u64| self.node_ctx.engine.shards().get(GroupId(*id));
         resharding.parents.iter().filter_map(here).collect()
     }
@@ -259,8 +259,9 @@ impl ChildBuilder {
                 entry.insert_entry(ChildCopy { copy, initial_size: size, allowance })
             }
         };
-        let applied =
-            |it: &Arc<Shard>| it.seal().filter(|seal| it.applied_index.applied() >= seal.at.index);
+        let applied = |it: &Arc<ReplicaHandle>| {
+            it.seal().filter(|seal| it.applied_index.applied() >= seal.at.index)
+        };
         let seals: Vec<Seal> = parents.iter().filter_map(applied).collect();
         let (ChildCopy { copy, initial_size, allowance }, now) = (entry.get_mut(), Instant::now());
         // Copy rows written since the start at the full rate, or the copy might never catch up.
@@ -333,7 +334,7 @@ impl ChildBuilder {
 }
 
 /// Publishes the progress of a copy for the next node report.
-fn publish_progress(parents: &[Arc<Shard>], bytes: u64, ready_for: u64) {
+fn publish_progress(parents: &[Arc<ReplicaHandle>], bytes: u64, ready_for: u64) {
     for parent in parents {
         parent.stats.copied_bytes.store(bytes, Ordering::Relaxed);
         parent.stats.copied_for.store(ready_for, Ordering::Relaxed);

@@ -3,7 +3,7 @@
 mod by_size;
 
 use bytes::Bytes;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_placement::resharding::LoadSearch;
 use quorate_proto::raft::v1::{FindSplitKeyRequest, SplitKeyOffer};
 use quorate_proto::v1::Partitioner;
@@ -25,7 +25,7 @@ impl SplitSearch {
     /// A lane is split only at an existing key, which keeps later appends in its last shard.
     pub(crate) fn advance(
         &mut self,
-        shard: &Shard,
+        shard: &ReplicaHandle,
         partitioner: Partitioner,
         request: &FindSplitKeyRequest,
     ) -> Result<Option<SplitKeyOffer>, StorageError> {
@@ -47,7 +47,7 @@ impl SplitSearch {
 }
 
 /// Returns the greatest existing key that is at most `key`; empty if there is none.
-fn last_key_up_to(shard: &Shard, key: &[u8]) -> Result<Bytes, StorageError> {
+fn last_key_up_to(shard: &ReplicaHandle, key: &[u8]) -> Result<Bytes, StorageError> {
     let (keyspace, end) = (shard.span.keyspace(), Some([key, &[0]].concat().into()));
     let range = ScanRange { kind: RowKind::User, keyspace, start: Bytes::new(), end };
     let last = shard.reader.pin()?.scan(&range, true).next().transpose()?;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_admission::{Budget, User};
 use quorate_crdt::replica::{Error, Observed, Pinned, Staged};
 use quorate_crdt::{Changes, Dot, Refusal, Schema, View};
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{Failure, KeyspaceMode, Reason};
 use quorate_router::outcome::retry_after;
 use quorate_router::read::read_failure;
@@ -143,7 +143,7 @@ async fn run<T: Send + 'static>(
 /// Returns `None` if the operation must be repeated on a new pin.
 fn conclude<T>(
     writer: &Writer,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     attempt: Attempt<T>,
 ) -> Option<Result<T, AccessError>> {
     let error = match attempt {

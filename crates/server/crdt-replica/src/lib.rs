@@ -1,8 +1,8 @@
 //! Runs the replicas of CRDT keyspaces on a node.
 //!
 //! The replication protocol is in `quorate-crdt`, which does no I/O. This crate connects it to the
-//! node's journal, Raft replicas and peers. The node creates one [`EventualService`], and serves it
-//! to its peers.
+//! node's journal, Raft replicas and peers. The node creates one [`CrdtReplicaService`], and serves
+//! it to its peers.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -44,4 +44,4 @@ mod wire;
 mod writer;
 
 pub use metrics::EventualMetrics;
-pub use service::EventualService;
+pub use service::CrdtReplicaService;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use quorate_crdt::replica::Phase;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{ClusterMap, MapShard};
 use quorate_raft::GroupId;
 use quorate_storage::journal::RecoveredJournal;
@@ -62,7 +62,7 @@ pub(crate) fn follow_map(writer: &Writer, map: &ClusterMap) {
 }
 
 /// Returns the local voters and read replicas of CRDT shards that have no journal.
-fn without_writer(ctx: &EventualContext, map: &ClusterMap) -> Vec<Arc<Shard>> {
+fn without_writer(ctx: &EventualContext, map: &ClusterMap) -> Vec<Arc<ReplicaHandle>> {
     let local = |shard: &MapShard| {
         let local = ctx.node_ctx.engine.shards().get(GroupId(shard.id))?;
         let replica = shard.replicas.iter().find(|it| it.replica_id == local.replica.id.0)?;
@@ -74,7 +74,7 @@ fn without_writer(ctx: &EventualContext, map: &ClusterMap) -> Vec<Arc<Shard>> {
 }
 
 /// Adds a writer for a replica, unless it has had one. Such a replica is rebuilt under a new id.
-fn add_writer(ctx: &EventualContext, shard: &Shard) -> Option<Arc<Writer>> {
+fn add_writer(ctx: &EventualContext, shard: &ReplicaHandle) -> Option<Arc<Writer>> {
     let (ledger, id) = (shard.watermark().crdt.unwrap_or_default(), shard.replica.id);
     if ledger.is_open(id.0) {
         shard.set_damaged("its journal is missing");

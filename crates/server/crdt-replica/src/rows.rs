@@ -6,13 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_crdt::replica::Pinned;
 use quorate_crdt::{Malformed, Rows, Schema};
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_state_machine::{ApplyError, CrdtRows, Watermark};
 use quorate_storage::{Lookup, RowKey, RowKind};
 
 pub(crate) enum ShardRows {
     /// Only the rows in memory, and only until the shard applies another entry. Never blocks.
-    Cached { shard: Arc<Shard>, index: u64 },
+    Cached { shard: Arc<ReplicaHandle>, index: u64 },
     /// All rows. May block on the disk.
     Pinned(Box<CrdtRows>),
 }
@@ -31,13 +31,13 @@ impl From<Malformed> for RowsError {
 }
 
 impl ShardRows {
-    pub fn cached(shard: Arc<Shard>, schema: Schema) -> Pinned<Self> {
+    pub fn cached(shard: Arc<ReplicaHandle>, schema: Schema) -> Pinned<Self> {
         let Watermark { index, crdt, .. } = shard.watermark();
         let rows = Self::Cached { shard, index };
         Pinned { schema, index, ledger: crdt.unwrap_or_default(), rows }
     }
 
-    pub fn pin(shard: &Shard, schema: Schema) -> Result<Pinned<Self>, RowsError> {
+    pub fn pin(shard: &ReplicaHandle, schema: Schema) -> Result<Pinned<Self>, RowsError> {
         let (rows, watermark) = (CrdtRows::pin(&shard.reader), shard.watermark());
         let index = rows.index();
         let ledger = match watermark.crdt {

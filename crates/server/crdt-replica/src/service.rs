@@ -37,11 +37,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The CRDT keyspaces of one node. It can be served before storage is open, but requests succeed
 /// only after [`attach`](Self::attach).
 #[derive(Clone, Default)]
-pub struct EventualService {
+pub struct CrdtReplicaService {
     ctx: Arc<OnceLock<Arc<EventualContext>>>,
 }
 
-impl EventualService {
+impl CrdtReplicaService {
     /// Connects the service to a node whose stored replicas are open. Returns the background work,
     /// which the caller must run until the node stops.
     pub fn attach(
@@ -119,7 +119,7 @@ impl EventualService {
 }
 
 #[tonic::async_trait]
-impl journal_server::Journal for EventualService {
+impl journal_server::Journal for CrdtReplicaService {
     async fn exchange(&self, request: Request<ExchangeRequest>) -> RpcResult<ExchangeResponse> {
         self.serve(request).await
     }

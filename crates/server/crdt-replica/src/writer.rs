@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use quorate_crdt::Update;
 use quorate_crdt::replica::{Identity, Phase, Position, Replica};
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::ids::Incarnation;
 use quorate_raft::{GroupId, Index, ReplicaId};
 use quorate_router::node_context::NodeContext;
@@ -88,13 +88,13 @@ impl Writer {
     }
 
     /// Returns the Raft replica in any state. Its successor cannot start while the handle is held.
-    pub fn raft_replica(&self) -> Option<Arc<Shard>> {
+    pub fn raft_replica(&self) -> Option<Arc<ReplicaHandle>> {
         let shard = self.host.node_ctx.engine.shards().get(GroupId(self.shard))?;
         (shard.replica.id.0 == self.id).then_some(shard)
     }
 
     /// Returns the Raft replica, if its rows may be read.
-    pub fn local_shard(&self) -> Option<Arc<Shard>> {
+    pub fn local_shard(&self) -> Option<Arc<ReplicaHandle>> {
         self.raft_replica().filter(|shard| shard.is_restored())
     }
 
@@ -111,7 +111,7 @@ impl Writer {
     }
 
     /// Passes the applied state to the protocol, and returns its index.
-    pub fn observe(&self, shard: &Shard) -> Index {
+    pub fn observe(&self, shard: &ReplicaHandle) -> Index {
         let watermark = shard.watermark();
         self.replica.observe(watermark.index, &watermark.crdt.unwrap_or_default());
         Index(watermark.index)

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use prost::Message;
 use quorate_admission::RequestTarget;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::etcdserverpb::{TxnResponse, request_op};
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::method::Method;
@@ -62,7 +62,7 @@ pub struct EtcdShards {
 struct Target<'m> {
     keyspace: &'m MapKeyspace,
     owner: &'m MapShard,
-    local: Option<Arc<Shard>>,
+    local: Option<Arc<ReplicaHandle>>,
 }
 
 impl<'m> Target<'m> {
@@ -135,7 +135,7 @@ impl EtcdShards {
     }
 
     /// Returns this node's replica of a keyspace.
-    pub(crate) fn local(node_ctx: &NodeContext, keyspace: u32) -> Option<Arc<Shard>> {
+    pub(crate) fn local(node_ctx: &NodeContext, keyspace: u32) -> Option<Arc<ReplicaHandle>> {
         let map = node_ctx.map.get()?;
         Target::find(node_ctx, &map, keyspace).ok()?.local
     }

@@ -94,13 +94,13 @@ pub struct Services {
     /// Controller requests from peers.
     pub controller: quorate_controller::ControllerService,
     /// Two-phase commit requests from peers.
-    pub data: quorate_shard_leader::DataService,
+    pub shard_leader: quorate_shard_leader::ShardLeaderService,
     /// Requests for changes from peers.
     pub changes: quorate_watch::WatchService,
     /// Lease and lock requests from peers.
     pub lease_shards: quorate_shard_leader::lease::LeaseService,
     /// CRDT replication requests from peers.
-    pub eventual: quorate_crdt_replica::EventualService,
+    pub crdt_replica: quorate_crdt_replica::CrdtReplicaService,
     /// Requests that peers have received over the etcd API.
     pub etcd: quorate_etcd::EtcdShards,
     /// The state of the gRPC health service.
@@ -250,7 +250,7 @@ fn peer_routes(services: Services) -> Routes {
         .add_service(InterceptedService::new(crdt(services.crdt), forwarded.clone()))
         .add_service(InterceptedService::new(backup(services.backup), forwarded.clone()))
         .add_service(InterceptedService::new(
-            Relayed::new(cell, services.data.into_server()),
+            Relayed::new(cell, services.shard_leader.into_server()),
             to_shard.clone(),
         ))
         .add_service(InterceptedService::new(services.changes.into_server(), to_shard.clone()))
@@ -259,7 +259,7 @@ fn peer_routes(services: Services) -> Routes {
             to_shard.clone(),
         ))
         .add_service(InterceptedService::new(
-            Relayed::new(cell, services.eventual.into_server()),
+            Relayed::new(cell, services.crdt_replica.into_server()),
             to_shard.clone(),
         ))
         .add_service(InterceptedService::new(

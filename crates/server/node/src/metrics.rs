@@ -205,7 +205,7 @@ impl Metrics {
             watch: Arc::new(WatchMetrics::register(r)),
             lease: Arc::new(LeaseMetrics::register(r)),
             etcd: EtcdMetrics::register(r),
-            eventual: Arc::new(EventualMetrics::register(r)),
+            crdt_replica: Arc::new(EventualMetrics::register(r)),
             gossip: GossipMetrics::register(r),
             keyspaces: KeyspaceMetrics::register(r),
             backup: BackupMetrics::register(r),

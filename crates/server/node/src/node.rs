@@ -15,7 +15,7 @@ use futures::FutureExt;
 use quorate_bugs::{CrashPoint, crash_point};
 use quorate_config::Config;
 use quorate_controller::{ControllerService, leadership};
-use quorate_crdt_replica::EventualService;
+use quorate_crdt_replica::CrdtReplicaService;
 use quorate_datadir::{
     ClusterIdentity, DataDir, Identity, NO_ID, NodeStorage, OpenFailure, open_storage, secret,
     secret_policy,
@@ -29,7 +29,7 @@ use quorate_router::node_context::{NodeContext, NodeContextCell};
 use quorate_service::auth::cache::AuthCache;
 use quorate_service::health::Health;
 use quorate_service::monitor::Recorder;
-use quorate_shard_leader::DataService;
+use quorate_shard_leader::ShardLeaderService;
 use quorate_shard_leader::lease::LeaseService;
 use quorate_storage::journal::Journal;
 use quorate_storage::{Database, IoFault, NodeRecords};
@@ -108,10 +108,10 @@ struct Node {
     auth: AuthCache,
     peer_service: PeerService,
     controller: ControllerService,
-    data: DataService,
+    shard_leader: ShardLeaderService,
     watches: WatchService,
     leases: LeaseService,
-    eventual: EventualService,
+    crdt_replica: CrdtReplicaService,
     recorder: Arc<Recorder>,
     /// Memory budget for the request and response bodies of all listeners.
     bodies: Arc<BodyBudget>,
@@ -176,10 +176,10 @@ impl Node {
             files,
             peers,
             controller,
-            data: DataService::default(),
+            shard_leader: ShardLeaderService::default(),
             watches: WatchService::default(),
             leases: LeaseService::default(),
-            eventual: EventualService::default(),
+            crdt_replica: CrdtReplicaService::default(),
             recorder: Arc::default(),
             stop: CancellationToken::new(),
             draining: CancellationToken::new(),
@@ -336,7 +336,7 @@ impl Node {
             node_ctx.engine.early_acks().wait_until_unused().await;
         };
         let _ = timeout(FINISH_TIMEOUT, finished).await;
-        self.eventual.drain().await;
+        self.crdt_replica.drain().await;
         leadership::wait_for_draining_peers(&transport, started + FINISH_TIMEOUT).await;
         self.stop.cancel();
         let engine = node_ctx.engine.clone();

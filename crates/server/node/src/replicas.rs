@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_controller::{META, ReplicaReconciler};
 use quorate_datadir::ClusterIdentity;
 use quorate_multiraft::scrub::{self, LastRun};
-use quorate_multiraft::{Engine, Shard, create_replicas, replica_init};
+use quorate_multiraft::{Engine, ReplicaHandle, create_replicas, replica_init};
 use quorate_placement::meta_replicas;
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_raft::{GroupId, ReplicaId};
@@ -34,7 +34,7 @@ pub(crate) fn open_replicas(
     mut recovered: BTreeMap<ReplicaKey, RecoveredGroup>,
     last_run: LastRun,
     mut damaged: BTreeSet<GroupId>,
-) -> Result<Vec<Arc<Shard>>, Fatal> {
+) -> Result<Vec<Arc<ReplicaHandle>>, Fatal> {
     let has_lost = sled.loss().is_some();
     let mut waiting = Vec::new();
     let mut has_meta = false;
@@ -83,7 +83,7 @@ pub(crate) fn open_replicas(
 pub(crate) async fn verify_after_loss(
     node_ctx: Arc<NodeContext>,
     database: Database,
-    waiting: Vec<Arc<Shard>>,
+    waiting: Vec<Arc<ReplicaHandle>>,
 ) {
     let engine = node_ctx.engine.clone();
     if spawn_blocking(move || scrub::scrub_before_service(&engine, &waiting)).await.is_err() {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::data_client::DataClient;
 use quorate_proto::raft::v1::{CloseTimeRequest, CloseTimeResponse, Tick};
 use quorate_proto::v1::{Failure, Reason, TxnRange};
@@ -137,7 +137,11 @@ pub(crate) async fn forward(
 }
 
 /// Requests a Tick above `time`, unless the ceiling has yet to rise that far.
-fn request_tick(node_ctx: &NodeContext, shard: &Shard, time: LogTime) -> Result<(), Failure> {
+fn request_tick(
+    node_ctx: &NodeContext,
+    shard: &ReplicaHandle,
+    time: LogTime,
+) -> Result<(), Failure> {
     let (group, epoch) = (shard.group, shard.epoch);
     match time.millis().saturating_sub(time::ceiling(node_ctx).millis()) {
         0 => {}
@@ -161,7 +165,7 @@ fn in_the_future(shard: u64, time: LogTime, excess_ms: u64) -> Failure {
     Failure { shard, log_time: time.0, ..Failure::of(Reason::TimeAhead, message) }
 }
 
-fn unresolved(shard: &Shard, watermark: &Watermark, request: &CloseTimeRequest) -> Failure {
+fn unresolved(shard: &ReplicaHandle, watermark: &Watermark, request: &CloseTimeRequest) -> Failure {
     let range = request.range.iter().filter(|_| watermark.log_time.0 >= request.time);
     match range.flat_map(|it| watermark.scan_conflicts(&it.start, &it.end)).next() {
         Some(oldest) => key_locked(shard, &oldest),

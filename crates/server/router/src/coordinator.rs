@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::{CommandSession, LiveLease};
 use quorate_proto::v1::{
     Failure, ListTransactionsRequest, ListTransactionsResponse, Program, Receipt,
@@ -19,7 +19,7 @@ pub struct CrossShardTxn {
     /// The request's deadline and principal.
     pub context: RequestContext,
     /// The local replica that owns `anchor`. It was the leader a moment ago.
-    pub shard: Arc<Shard>,
+    pub shard: Arc<ReplicaHandle>,
     /// The id of the keyspace.
     pub keyspace: u32,
     /// The key whose shard decides. It differs from the program's anchor if that has no owner.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_multiraft::{Leadership, Shard};
+use quorate_multiraft::{Leadership, ReplicaHandle};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::{Conflict, Watermark};
 use tokio::time::{Instant, sleep_until};
@@ -33,7 +33,7 @@ pub(crate) fn wait_deadline(context: &RequestContext) -> Instant {
 
 /// Waits for the holder of a conflicting intent, as long as this replica `can_serve`.
 pub(crate) async fn wait_for_holder(
-    shard: &Shard,
+    shard: &ReplicaHandle,
     conflict: &Conflict,
     until: Instant,
     can_serve: fn(&Leadership) -> bool,
@@ -50,7 +50,7 @@ pub(crate) async fn wait_for_holder(
 }
 
 /// The failure of a request that cannot wait any longer.
-pub(crate) fn key_locked(shard: &Shard, conflict: &Conflict) -> Failure {
+pub(crate) fn key_locked(shard: &ReplicaHandle, conflict: &Conflict) -> Failure {
     let (shard, id) = (shard.group.0, hex::encode(&conflict.holder.attempt.id));
     let message = format!(
         "a key in shard {shard} is locked by the prepared transaction {id}; retry, or see `kvctl \

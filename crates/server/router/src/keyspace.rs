@@ -10,7 +10,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::grant::ShownKey;
 use quorate_proto::keyspace::{DEFAULT_KEYSPACE_ID, is_default, is_valid_name};
 use quorate_proto::limits::KEYSPACE_NAME_BYTES_MAX;
@@ -276,7 +276,7 @@ pub fn check_created(shard: &MapShard) -> Result<(), Failure> {
 
 /// Fails with NO_LEADER until a shard enforces the mode of an inactive keyspace. A shard that a
 /// recovery has created starts without one.
-pub fn check_mode_applied(keyspace: &MapKeyspace, shard: &Shard) -> Result<(), Failure> {
+pub fn check_mode_applied(keyspace: &MapKeyspace, shard: &ReplicaHandle) -> Result<(), Failure> {
     if keyspace.mode() != KeyspaceMode::Active && shard.watermark().mode.epoch < keyspace.mode_epoch
     {
         return Err(no_leader(shard, "it is changing its mode"));

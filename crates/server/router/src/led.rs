@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use quorate_multiraft::{AckPolicy, Shard};
+use quorate_multiraft::{AckPolicy, ReplicaHandle};
 use quorate_proto::raft::v1::Command;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::v1::{Failure, Reason};
@@ -28,7 +28,7 @@ pub struct LedShard {
     /// The node.
     pub node_ctx: Arc<NodeContext>,
     /// The replica.
-    pub shard: Arc<Shard>,
+    pub shard: Arc<ReplicaHandle>,
     /// The term in which it leads.
     pub term: Term,
 }
@@ -159,7 +159,7 @@ impl LedShard {
     }
 }
 
-fn leading(node_ctx: &NodeContext, group: GroupId) -> Option<(Arc<Shard>, Term)> {
+fn leading(node_ctx: &NodeContext, group: GroupId) -> Option<(Arc<ReplicaHandle>, Term)> {
     let shard = node_ctx.engine.shards().get(group).filter(|_| group != GroupId(0))?;
     let leadership = shard.leadership();
     let is_led = leadership.is_leader && shard.is_serving() && shard.seal().is_none();
@@ -171,7 +171,7 @@ fn leading(node_ctx: &NodeContext, group: GroupId) -> Option<(Arc<Shard>, Term)>
 /// nothing.
 pub fn propose(
     node_ctx: &NodeContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     mut command: Command,
     after: LogTime,
 ) -> impl Future<Output = Result<Applied, Failure>> + Send + use<> {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 /// What a node knows about its own membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Membership {
+pub enum MemberStanding {
     /// It has just started, and waits for its peers' answers.
     Unconfirmed,
     /// Nothing speaks against it.
@@ -24,7 +24,7 @@ pub enum Membership {
 pub struct Lifecycle {
     phase: AtomicU8,
     detail: Mutex<String>,
-    membership: Mutex<Membership>,
+    membership: Mutex<MemberStanding>,
     /// Spares a member's requests the lock of `membership`.
     is_member: AtomicBool,
     /// Client calls being served.
@@ -42,7 +42,7 @@ impl Default for Lifecycle {
         Self {
             phase: AtomicU8::new(NodePhase::Forming as u8),
             detail: Mutex::default(),
-            membership: Mutex::new(Membership::Member),
+            membership: Mutex::new(MemberStanding::Member),
             is_member: AtomicBool::new(true),
             in_flight: AtomicUsize::new(0),
             refusing: AtomicBool::new(false),
@@ -81,12 +81,12 @@ impl Lifecycle {
 
     /// Records the membership, and returns whether it changed. A node that is out and rejects
     /// requests stays out.
-    pub fn set_membership(&self, new: Membership) -> bool {
+    pub fn set_membership(&self, new: MemberStanding) -> bool {
         let mut now = self.membership.lock();
-        if *now == new || matches!(*now, Membership::Out(_)) && self.refuses() {
+        if *now == new || matches!(*now, MemberStanding::Out(_)) && self.refuses() {
             return false;
         }
-        self.is_member.store(new == Membership::Member, Ordering::Release);
+        self.is_member.store(new == MemberStanding::Member, Ordering::Release);
         *now = new;
         self.notify();
         true
@@ -96,7 +96,7 @@ impl Lifecycle {
     pub fn exclude(&self, evidence: String) {
         let mut now = self.membership.lock();
         self.is_member.store(false, Ordering::Release);
-        *now = Membership::Out(evidence);
+        *now = MemberStanding::Out(evidence);
         self.start_rejecting();
     }
 
@@ -109,7 +109,7 @@ impl Lifecycle {
     /// Whether the node has evidence that it is out.
     #[must_use]
     pub fn is_out(&self) -> bool {
-        !self.is_member() && matches!(*self.membership.lock(), Membership::Out(_))
+        !self.is_member() && matches!(*self.membership.lock(), MemberStanding::Out(_))
     }
 
     /// Checks that the node's membership allows it to serve.
@@ -127,9 +127,9 @@ impl Lifecycle {
             return None;
         }
         match &*self.membership.lock() {
-            Membership::Member => None,
-            Membership::Unconfirmed => Some("its peers have not answered yet".to_owned()),
-            Membership::Out(evidence) => Some(evidence.clone()),
+            MemberStanding::Member => None,
+            MemberStanding::Unconfirmed => Some("its peers have not answered yet".to_owned()),
+            MemberStanding::Out(evidence) => Some(evidence.clone()),
         }
     }
 
@@ -227,7 +227,7 @@ mod tests {
         life.enter(NodePhase::Starting, "");
         assert!(was_notified());
         assert!(life.advance(NodePhase::Starting, NodePhase::Ready, "") && was_notified());
-        assert!(life.set_membership(Membership::Unconfirmed) && was_notified());
+        assert!(life.set_membership(MemberStanding::Unconfirmed) && was_notified());
         let (first, last) = (life.call(), life.call());
         life.start_rejecting();
         assert!(was_notified());

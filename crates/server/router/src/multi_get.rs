@@ -12,7 +12,7 @@ use futures::future::join_all;
 use futures::{FutureExt, Stream, StreamExt, stream};
 use prost::Message;
 use quorate_admission::AdmissionPermit;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::limits::REQUEST_BYTES_MAX;
 use quorate_proto::v1::{
     ClusterMap, Failure, MapKeyspace, MapShard, MultiGetRequest, MultiGetResponse, MultiGetResult,
@@ -136,7 +136,7 @@ enum KeySource {
     /// Not known yet.
     Unresolved,
     /// On the local replica, which satisfies the read level.
-    Local(Arc<Shard>),
+    Local(Arc<ReplicaHandle>),
     /// On another node. Holds the results that are fetched but not yet consumed.
     Remote(VecDeque<MultiGetResult>),
     /// The shard cannot be read.
@@ -358,7 +358,7 @@ impl MultiGetState {
     }
 
     /// The shard of a key, if it is read here.
-    fn local_shard(&self, key: usize) -> Option<&Arc<Shard>> {
+    fn local_shard(&self, key: usize) -> Option<&Arc<ReplicaHandle>> {
         match &self.parts[*self.part_of.get(key)? as usize].source {
             KeySource::Local(shard) => Some(shard),
             KeySource::Unresolved | KeySource::Remote(_) | KeySource::Failed(_) => None,

@@ -17,7 +17,7 @@ use quorate_config::Config;
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::ClockOffsets;
-use quorate_multiraft::{Engine, Shard};
+use quorate_multiraft::{Engine, ReplicaHandle};
 use quorate_proto::map::voters;
 use quorate_proto::method::Method;
 use quorate_proto::v1::{
@@ -357,7 +357,13 @@ impl NodeContext {
 
     /// Creates the receipt for a response from a local replica.
     #[must_use]
-    pub fn receipt(&self, shard: &Shard, level: ReadLevel, term: Term, index: Index) -> Receipt {
+    pub fn receipt(
+        &self,
+        shard: &ReplicaHandle,
+        level: ReadLevel,
+        term: Term,
+        index: Index,
+    ) -> Receipt {
         let leader = shard.leadership().leader;
         let map = self.map.get();
         Receipt {
@@ -384,7 +390,7 @@ impl NodeContext {
     /// The session token for rows just read without a pin, which may be newer than their receipt.
     /// Also sets the receipt's log time, which must cover the rows.
     #[must_use]
-    pub fn token_of_rows(&self, shard: &Shard, receipt: &mut Receipt) -> SessionToken {
+    pub fn token_of_rows(&self, shard: &ReplicaHandle, receipt: &mut Receipt) -> SessionToken {
         let (index, log_time) = shard.reader.observed();
         receipt.log_time = shard.clamp_time_to_seal(log_time);
         self.token(&Receipt { index: shard.clamp_to_seal(index).0, ..receipt.clone() })

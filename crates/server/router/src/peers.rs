@@ -18,7 +18,7 @@ mod relay;
 mod retry;
 mod upkeep;
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{Failure, MapShard, Outcome, Reason};
 use quorate_raft::NodeId;
 use tokio::time::Instant;
@@ -144,7 +144,7 @@ impl<R: Forward> Call<'_, R> {
 
     /// Calls the leader that a local voter knows. The call ends as lost when that leader is
     /// replaced, because a paused one never responds.
-    async fn until_replaced(&self, node: NodeId, voter: &Shard) -> Forwarded<R::Response> {
+    async fn until_replaced(&self, node: NodeId, voter: &ReplicaHandle) -> Forwarded<R::Response> {
         let mut leadership = voter.watch_leadership();
         let replaced = async { _ = leadership.wait_for(|now| now.leader != Some(node)).await };
         tokio::select! {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_admission::Budget;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{
     ClusterMap, Failure, GetRequest, GetResponse, MapKeyspace, MapShard, Reason, Receipt,
     SessionToken,
@@ -119,7 +119,7 @@ async fn reserve_response(node_ctx: &NodeContext, context: &RequestContext) -> R
 /// Builds the response for a record that was read after `receipt` was created.
 pub fn respond(
     node_ctx: &NodeContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     mut receipt: Receipt,
     record: Option<Record>,
 ) -> GetResponse {
@@ -153,7 +153,7 @@ fn response(token: SessionToken, receipt: Receipt, record: Option<Record>) -> Ge
 pub fn record<'a>(
     node_ctx: &'a NodeContext,
     context: &'a RequestContext,
-    shard: &'a Shard,
+    shard: &'a ReplicaHandle,
     key: RowKey,
 ) -> BoxFuture<'a, Result<Option<Record>, Failure>> {
     Box::pin(async move {
@@ -176,7 +176,7 @@ pub fn record<'a>(
 pub fn row<'a>(
     node_ctx: &'a NodeContext,
     context: &'a RequestContext,
-    shard: &'a Shard,
+    shard: &'a ReplicaHandle,
     key: RowKey,
 ) -> BoxFuture<'a, Result<Option<Bytes>, Failure>> {
     Box::pin(async move {
@@ -212,7 +212,11 @@ pub async fn from_disk<T: Send + 'static>(
 }
 
 /// Handles a storage error during a read: records the damage, or stops the node if it is fatal.
-pub fn storage_failure(node_ctx: &NodeContext, shard: &Shard, error: &StorageError) -> Failure {
+pub fn storage_failure(
+    node_ctx: &NodeContext,
+    shard: &ReplicaHandle,
+    error: &StorageError,
+) -> Failure {
     if matches!(error, StorageError::Interrupted) {
         return read_timeout("the disk");
     }
@@ -227,7 +231,7 @@ pub fn storage_failure(node_ctx: &NodeContext, shard: &Shard, error: &StorageErr
 }
 
 /// Like [`storage_failure`], but also for a row that does not decode.
-pub fn read_failure(node_ctx: &NodeContext, shard: &Shard, error: &ApplyError) -> Failure {
+pub fn read_failure(node_ctx: &NodeContext, shard: &ReplicaHandle, error: &ApplyError) -> Failure {
     if let ApplyError::Storage(error) = error {
         return storage_failure(node_ctx, shard, error);
     }
@@ -236,7 +240,7 @@ pub fn read_failure(node_ctx: &NodeContext, shard: &Shard, error: &ApplyError) -
 }
 
 /// The failure of a read of a damaged replica.
-pub fn damaged_failure(shard: &Shard) -> Failure {
+pub fn damaged_failure(shard: &ReplicaHandle) -> Failure {
     let message = format!("this node's replica of shard {} is damaged", shard.group.0);
     Failure { shard: shard.group.0, ..Failure::of(Reason::ReplicaDamaged, message) }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_multiraft::{Leadership, Shard};
+use quorate_multiraft::{Leadership, ReplicaHandle};
 use quorate_proto::keyspace::{DEFAULT_KEYSPACE, is_default};
 use quorate_proto::v1::{ClusterMap, Failure, KeyspaceMode, MapKeyspace, Reason};
 use quorate_proto::version::HISTORY_LEVEL;
@@ -154,7 +154,7 @@ fn has_retention(node_ctx: &NodeContext, map: &ClusterMap, keyspace: u32) -> Res
 pub fn wait_for_recording<'a>(
     node_ctx: &'a Arc<NodeContext>,
     context: &'a RequestContext,
-    shard: &'a Shard,
+    shard: &'a ReplicaHandle,
 ) -> BoxFuture<'a, Result<(), Failure>> {
     Box::pin(async move {
         let is_ready = |now: &Watermark| now.history.recording || now.sealed;
@@ -178,7 +178,7 @@ pub fn wait_for_recording<'a>(
 
 /// Waits for a watermark that `is_reached`, until the deadline or the replica's removal.
 pub(crate) async fn wait_until(
-    shard: &Shard,
+    shard: &ReplicaHandle,
     until: Instant,
     is_reached: impl Fn(&Watermark) -> bool,
 ) -> Option<Watermark> {

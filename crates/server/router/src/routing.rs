@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_multiraft::{Leadership, Shard};
+use quorate_multiraft::{Leadership, ReplicaHandle};
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason, RouteHint};
 use quorate_raft::{GroupId, NodeId};
 use quorate_state_machine::Map;
@@ -37,7 +37,7 @@ pub enum LeaderLocation {
 
 /// Locates the leader of a shard that has a local replica.
 #[must_use]
-pub fn leader_of(shard: &Shard, leadership: Leadership) -> LeaderLocation {
+pub fn leader_of(shard: &ReplicaHandle, leadership: Leadership) -> LeaderLocation {
     match leadership.leader {
         Some(node) if node != shard.replica.node => LeaderLocation::Remote(node),
         Some(_) if leadership.is_leader && shard.is_serving() => LeaderLocation::Local,
@@ -118,7 +118,7 @@ pub(crate) fn with_allowance(
 }
 
 /// The failure of a request that found no leader in time. Its write will not be applied.
-pub fn no_leader(shard: &Shard, why: &str) -> Failure {
+pub fn no_leader(shard: &ReplicaHandle, why: &str) -> Failure {
     let message = format!("shard {} is unavailable: {why}", shard.group.0);
     let failure = Failure { shard: shard.group.0, ..Failure::of(Reason::NoLeader, message) };
     retry_after(failure, 100)

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{DiskLevel, MapReplica};
 use quorate_raft::NodeId;
 use quorate_storage::Disk;
@@ -33,7 +33,7 @@ pub fn last_spare_bytes(disk: &Disk) -> Option<u64> {
 
 /// Returns whether one of a shard's `replicas` has no room for more change history.
 #[must_use]
-pub fn lacks_room(node_ctx: &NodeContext, shard: &Shard, replicas: &[MapReplica]) -> bool {
+pub fn lacks_room(node_ctx: &NodeContext, shard: &ReplicaHandle, replicas: &[MapReplica]) -> bool {
     let bytes = shard.reader.status().counts.history_bytes;
     let is_short = |replica: &MapReplica| {
         let node = NodeId(replica.node_id);

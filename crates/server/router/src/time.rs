@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_multiraft::clock::offsets::CEILING_ROOM_MS;
 pub use quorate_multiraft::clock::offsets::ExpiryClocks;
 use quorate_proto::duration::non_negative;
@@ -73,7 +73,7 @@ pub(crate) fn is_within_ceiling(node_ctx: &NodeContext, time: LogTime) -> bool {
 pub(crate) async fn client_after(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     after: u64,
 ) -> LogTime {
     let after = LogTime(after);
@@ -96,7 +96,7 @@ pub(crate) async fn client_after(
 /// The clocks that set and fire the deadlines of a shard's keys. Returns `None` unless this node
 /// knows the clocks of a majority of its voters and, if there are other nodes, of one of them.
 #[must_use]
-pub fn expiry_clocks(node_ctx: &NodeContext, shard: &Shard) -> Option<ExpiryClocks> {
+pub fn expiry_clocks(node_ctx: &NodeContext, shard: &ReplicaHandle) -> Option<ExpiryClocks> {
     let voters: Vec<_> = shard.members().voters().map(|voter| voter.node).collect();
     let now = node_ctx.clock.moment();
     if voters.len() == 1 && !has_witness(node_ctx) {
@@ -166,7 +166,7 @@ fn request_clock(node_ctx: &NodeContext, node: &MapNode) {
 pub(crate) async fn ttl_clock(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
 ) -> Result<u64, Failure> {
     let until = Instant::now() + WAIT_MAX.min(context.remaining() / 2);
     loop {

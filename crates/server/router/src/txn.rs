@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{CommitRequest, CommitResponse, Failure, Outcome, Program, Reason};
 use quorate_proto::version::TXN_LEVEL;
 use quorate_raft::GroupId;
@@ -215,7 +215,7 @@ impl Commit<'_> {
 
     /// Runs beside a two-phase commit, and ends only if an earlier attempt of the session has
     /// committed. A retry thus gets its response even if it cannot lock its keys again.
-    async fn while_blocked(&self, shard: &Shard, write: &ValidatedWrite) -> Decided {
+    async fn while_blocked(&self, shard: &ReplicaHandle, write: &ValidatedWrite) -> Decided {
         let Self { node_ctx, context, .. } = *self;
         sleep(BLOCKED_AFTER).await;
         // Blocked transactions must not use up the concurrency limit of other writes.

@@ -19,7 +19,7 @@ mod waiting;
 
 use std::sync::Arc;
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard, Reason, Receipt};
 use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, Rejection};
@@ -157,7 +157,7 @@ struct WriteTarget<'a> {
     keyspace: &'a MapKeyspace,
     owner: &'a MapShard,
     /// The shard's local replica.
-    shard: Option<&'a Shard>,
+    shard: Option<&'a ReplicaHandle>,
     cluster_version: u32,
 }
 
@@ -240,7 +240,7 @@ fn unavailable(shard: u64, unsent: Failure) -> Failure {
 pub(crate) async fn is_replay(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     write: &ValidatedWrite,
 ) -> bool {
     let Some(key) = write.response_key() else { return false };

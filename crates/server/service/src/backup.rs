@@ -15,7 +15,7 @@ pub mod upkeep;
 
 use std::sync::Arc;
 
-use quorate_crdt_replica::{EventualService, requests};
+use quorate_crdt_replica::{CrdtReplicaService, requests};
 use quorate_proto::v1::backup_server::Backup;
 use quorate_proto::v1::{
     CutKeyspacesRequest, CutKeyspacesResponse, ExportCrdtRequest, ExportCrdtResponse,
@@ -29,7 +29,7 @@ use quorate_router::context::{RequestContext, ResponseStream};
 use quorate_router::cut::{self, StrictCuts};
 use quorate_router::node_context::NodeContext;
 use quorate_router::{history_mark, keyspace};
-use quorate_shard_leader::DataService;
+use quorate_shard_leader::ShardLeaderService;
 use quorate_shard_leader::lease::LeaseService;
 use tonic::{Request, Response, Status};
 
@@ -45,8 +45,8 @@ pub struct BackupService {
     middleware: Middleware,
     swapper: KeyspaceSwapper,
     strict_cuts: Arc<dyn StrictCuts>,
-    importer: DataService,
-    eventual: EventualService,
+    importer: ShardLeaderService,
+    crdt_replica: CrdtReplicaService,
     leases: LeaseService,
 }
 
@@ -57,11 +57,11 @@ impl BackupService {
         middleware: Middleware,
         swapper: KeyspaceSwapper,
         strict_cuts: Arc<dyn StrictCuts>,
-        importer: DataService,
-        eventual: EventualService,
+        importer: ShardLeaderService,
+        crdt_replica: CrdtReplicaService,
         leases: LeaseService,
     ) -> Self {
-        Self { middleware, swapper, strict_cuts, importer, eventual, leases }
+        Self { middleware, swapper, strict_cuts, importer, crdt_replica, leases }
     }
 
     /// Runs a unary handler if the cluster version allows it.
@@ -134,7 +134,7 @@ impl Backup for BackupService {
     ) -> RpcResult<Self::ExportCrdtStream> {
         let open = |context, request| async move {
             self.middleware.node_ctx().as_deref().map_or(Ok(()), map::check_offered)?;
-            requests::export(&self.eventual, &context, request).await
+            requests::export(&self.crdt_replica, &context, request).await
         };
         self.middleware.subscribe(request, Clone::clone, open).await
     }
@@ -155,8 +155,9 @@ impl Backup for BackupService {
     async fn set_mode(&self, request: Request<SetModeRequest>) -> RpcResult<SetModeResponse> {
         self.unary(request, |node_ctx, context, request| async move {
             history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
-            let (importer, eventual) = (self.importer.clone(), self.eventual.clone());
-            let change = ModeChange { editor: self.editor(node_ctx), importer, eventual, request };
+            let (importer, eventual) = (self.importer.clone(), self.crdt_replica.clone());
+            let change =
+                ModeChange { editor: self.editor(node_ctx), importer, crdt_replica, request };
             Ok(SetModeResponse { keyspaces: change.run(&context).await? })
         })
         .await

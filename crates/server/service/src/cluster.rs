@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_config::Config;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::feature::FEATURES;
 use quorate_proto::level::LEVELS;
 use quorate_proto::limits;
@@ -292,7 +292,7 @@ async fn describe(node_ctx: &NodeContext, status: &mut GetStatusResponse, omit_r
     status.replicas.sort_by_key(|replica| replica.shard);
 }
 
-fn replica(shard: &Shard, raft: &RaftStatus) -> ReplicaStatus {
+fn replica(shard: &ReplicaHandle, raft: &RaftStatus) -> ReplicaStatus {
     let state = shard.reader.status();
     let role = match raft.role {
         RoleKind::Follower if shard.leadership().is_non_voter => ReplicaRole::Learner,

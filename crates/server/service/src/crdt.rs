@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_auth::RequiredPermissions;
-use quorate_crdt_replica::{EventualService, requests};
+use quorate_crdt_replica::{CrdtReplicaService, requests};
 use quorate_proto::v1::crdt_server::Crdt;
 use quorate_proto::v1::explain_request::Operation;
 use quorate_proto::v1::{
@@ -26,14 +26,14 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[derive(Clone)]
 pub struct CrdtService {
     middleware: Middleware,
-    eventual: EventualService,
+    crdt_replica: CrdtReplicaService,
 }
 
 impl CrdtService {
     /// Creates the service.
     #[must_use]
-    pub fn new(middleware: Middleware, eventual: EventualService) -> Self {
-        Self { middleware, eventual }
+    pub fn new(middleware: Middleware, crdt_replica: CrdtReplicaService) -> Self {
+        Self { middleware, crdt_replica }
     }
 
     pub(crate) async fn serve_update(
@@ -47,7 +47,7 @@ impl CrdtService {
             .unary_from(origin, request, |_, context, request| async move {
                 let update = request.into_message()?;
                 let may_read = self.may_read(&context, &update);
-                let response = requests::update(&self.eventual, &context, update).await?;
+                let response = requests::update(&self.crdt_replica, &context, update).await?;
                 Ok(UpdateResponse { counter: response.counter.filter(|_| may_read), ..response })
             })
             .await
@@ -61,7 +61,7 @@ impl CrdtService {
         let request = CrdtRequest::new(&self.middleware, read, None);
         self.middleware
             .unary_from(origin, request, |_, context, request| async move {
-                requests::read(&self.eventual, &context, request.into_message()?).await
+                requests::read(&self.crdt_replica, &context, request.into_message()?).await
             })
             .await
     }
@@ -82,7 +82,7 @@ macro_rules! handlers {
         ) -> BoxFuture<'future, RpcResult<wire::$response>> {
             let request = request.map(|it| CrdtRequest::new(&self.middleware, it, None));
             Box::pin(self.middleware.unary(request, move |_, context, request| async move {
-                requests::$function(&self.eventual, &context, request.into_message()?).await
+                requests::$function(&self.crdt_replica, &context, request.into_message()?).await
             }))
         }
     )+};
@@ -116,7 +116,8 @@ impl Crdt for CrdtService {
         let request = request.map(|it| CrdtRequest::new(&self.middleware, it, None));
         self.middleware
             .long_poll(wait, request, |context, request| async move {
-                requests::await_threshold(&self.eventual, &context, request.into_message()?).await
+                requests::await_threshold(&self.crdt_replica, &context, request.into_message()?)
+                    .await
             })
             .await
     }
@@ -134,11 +135,11 @@ impl Crdt for CrdtService {
                     || (request.serves_unconfirmed() && context.principal.is_some());
                 let request = request.into_message()?;
                 if would_serve {
-                    return requests::explain(&self.eventual, &context, request).await;
+                    return requests::explain(&self.crdt_replica, &context, request).await;
                 }
                 // The caller's permissions may have been revoked, so it learns only about the map.
                 let mut response =
-                    requests::explain_from_map(&self.eventual, &context, &request).await?;
+                    requests::explain_from_map(&self.crdt_replica, &context, &request).await?;
                 response.reason += "; the meta group has not confirmed this node's users and roles";
                 Ok(ExplainResponse { available: false, ..response })
             })

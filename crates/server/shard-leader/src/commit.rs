@@ -1,6 +1,6 @@
 //! Runs a client's transaction through the commit protocol, and builds its receipt.
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{AckLevel, Failure, ReadLevel, Reason, Receipt};
 use quorate_raft::{Index, Term};
 use quorate_router::node_context::NodeContext;
@@ -37,7 +37,7 @@ pub(crate) async fn commit(
 
 fn respond(
     node_ctx: &NodeContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     Committed { index, term, response, .. }: Committed,
 ) -> Decided {
     let log_time = match &response {

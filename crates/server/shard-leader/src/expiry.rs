@@ -1,8 +1,8 @@
 //! Deletes the due keys of one shard by proposing Ticks. Apply checks every key again, so nothing
 //! here can delete a key that was renewed or locked meanwhile.
 //!
-//! Between passes, `Shard::earliest_deadline` is a lower bound of all deadlines in the shard. A
-//! pass takes that bound over, and hands back a new one when it ends.
+//! Between passes, `ReplicaHandle::earliest_deadline` is a lower bound of all deadlines in the
+//! shard. A pass takes that bound over, and hands back a new one when it ends.
 
 mod cursor;
 mod pacer;

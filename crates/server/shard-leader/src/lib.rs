@@ -2,8 +2,8 @@
 //! keys, the retention of changes, and imports.
 //!
 //! The rules of two-phase commit are in `quorate-txn`, which does no I/O. This crate connects them
-//! to the node's replicas, clocks and peers. The node creates one [`DataService`], serves it to its
-//! peers, and passes it to the `Txn` service as the coordinator.
+//! to the node's replicas, clocks and peers. The node creates one [`ShardLeaderService`], serves it
+//! to its peers, and passes it to the `Txn` service as the coordinator.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -41,4 +41,4 @@ mod sweeper;
 
 pub use import::ModeStatus;
 pub use metrics::DataMetrics;
-pub use service::DataService;
+pub use service::ShardLeaderService;

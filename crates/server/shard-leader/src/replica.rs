@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_admission::Budget;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::raft::v1::{Command, LockSet, ProgramRefusal};
 use quorate_proto::v1::{Failure, Reason, ScanRow};
@@ -34,7 +34,7 @@ pub(crate) const HOLD_INTERVAL: Duration = Duration::from_millis(5);
 #[derive(Clone)]
 pub(crate) struct LocalReplica {
     pub node_ctx: Arc<NodeContext>,
-    pub shard: Arc<Shard>,
+    pub shard: Arc<ReplicaHandle>,
 }
 
 impl LocalReplica {
@@ -64,7 +64,7 @@ impl LocalReplica {
 
 impl Replica for LocalReplica {
     fn ownership(&self) -> Ownership {
-        let Shard { group, epoch, span, .. } = &*self.shard;
+        let ReplicaHandle { group, epoch, span, .. } = &*self.shard;
         Ownership { shard: group.0, shard_epoch: *epoch, span: span.clone() }
     }
 
@@ -114,7 +114,7 @@ impl Replica for LocalReplica {
             }
             let NodeContext { read_threads, scan_threads, .. } = &*self.node_ctx;
             let threads = if locks.ranges.is_empty() { read_threads } else { scan_threads };
-            let read = move |shard: &Shard| {
+            let read = move |shard: &ReplicaHandle| {
                 let (pin, keyspace) = (shard.reader.pin_internal(), shard.span.keyspace());
                 read_locked(&locks, &mut UserRows::new(pin, keyspace))
             };
@@ -145,9 +145,9 @@ async fn propose_when_released(
 /// Reads a shard on one of `threads`.
 pub(crate) async fn read_shard<T: Send + 'static>(
     node_ctx: &NodeContext,
-    shard: &Arc<Shard>,
+    shard: &Arc<ReplicaHandle>,
     threads: &Budget,
-    read: impl FnOnce(&Shard) -> Result<T, ApplyError> + Send + 'static,
+    read: impl FnOnce(&ReplicaHandle) -> Result<T, ApplyError> + Send + 'static,
 ) -> Result<T, Failure> {
     let owned = shard.clone();
     let result = from_disk(&RequestContext::internal(), threads, move || read(&owned)).await?;

@@ -35,11 +35,11 @@ type RpcResult<T> = Result<Response<T>, Status>;
 /// Transactions, imports and expiry on one node. It can be served before storage is open, but
 /// requests succeed only after [`attach`](Self::attach).
 #[derive(Clone, Default)]
-pub struct DataService {
+pub struct ShardLeaderService {
     ctx: Arc<OnceLock<Arc<DataContext>>>,
 }
 
-impl DataService {
+impl ShardLeaderService {
     /// Connects this service and `leases` to the running node. Returns the background work of both,
     /// which the caller must run until the node stops.
     pub fn attach(
@@ -96,7 +96,7 @@ impl DataService {
     }
 }
 
-impl TxnCoordinator for DataService {
+impl TxnCoordinator for ShardLeaderService {
     fn commit(&self, txn: CrossShardTxn) -> BoxFuture<'_, Result<Option<Decided>, Failure>> {
         Box::pin(async move { commit::commit(self.ctx()?, txn).await })
     }
@@ -110,7 +110,7 @@ impl TxnCoordinator for DataService {
     }
 }
 
-impl StrictCuts for DataService {
+impl StrictCuts for ShardLeaderService {
     fn run_barrier(&self, barrier: Barrier) -> BoxFuture<'_, Result<LogTime, Failure>> {
         Box::pin(async move {
             let ctx = self.ctx()?.clone();
@@ -120,7 +120,7 @@ impl StrictCuts for DataService {
 }
 
 #[tonic::async_trait]
-impl Data for DataService {
+impl Data for ShardLeaderService {
     async fn prepare_shard(
         &self,
         request: Request<PrepareShardRequest>,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_admission::{Budget, User};
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::raft::v1::ReadChangesRequest;
 use quorate_proto::span::KeyRange;
@@ -67,7 +67,11 @@ impl LocalReplicas {
         }
     }
 
-    async fn current_replica(&self, id: u64, deadline: Instant) -> Result<Arc<Shard>, Failure> {
+    async fn current_replica(
+        &self,
+        id: u64,
+        deadline: Instant,
+    ) -> Result<Arc<ReplicaHandle>, Failure> {
         let shard = self.node_ctx.engine.shards().get(GroupId(id));
         let shard = shard.filter(|it| it.is_serving() && !it.leadership().is_outside_group());
         let shard = shard.ok_or_else(|| unavailable(id, "has no serving replica on this node"))?;
@@ -79,7 +83,7 @@ impl LocalReplicas {
 
     async fn read_rows(
         &self,
-        shard: &Arc<Shard>,
+        shard: &Arc<ReplicaHandle>,
         request: &ReadChangesRequest,
         user: User,
         from: Position,
@@ -107,7 +111,7 @@ impl LocalReplicas {
 
 /// Blocks on the disk.
 fn read_page(
-    shard: &Shard,
+    shard: &ReplicaHandle,
     keys: &KeyRange,
     mut from: Position,
     resolved: LogTime,

@@ -20,7 +20,7 @@ use crate::mailbox::combiner::Combiner;
 use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
 use crate::panic_guard::guarded;
-use crate::replica::shard::{Shard, Shards};
+use crate::replica::handle::{ReplicaHandle, Shards};
 
 /// How often the thread checks whether a checkpoint is due.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -124,7 +124,7 @@ fn log_needs_checkpoint(limits: &EngineLimits, longest: u64, all: u64, stored: u
 
 /// Whether a checkpoint would shorten the log. That is possible even with an empty delta, since
 /// entries may be no-ops or cancel out.
-fn is_past_checkpoint(shard: &Shard) -> bool {
+fn is_past_checkpoint(shard: &ReplicaHandle) -> bool {
     shard.reader.applied() > shard.reader.header().applied().index
 }
 
@@ -240,7 +240,7 @@ impl Checkpointer {
     }
 
     /// Writes a checkpoint that merges tables or converts their layout, if the shard needs one.
-    fn compact(&self, shard: &Shard) -> bool {
+    fn compact(&self, shard: &ReplicaHandle) -> bool {
         // The need may pass meanwhile, and whoever awaits a checkpoint still expects one.
         let freeze: Freeze = |store| store.freeze_to_compact().or_else(|| store.freeze());
         shard.is_serving()
@@ -250,7 +250,7 @@ impl Checkpointer {
     }
 
     /// Removes what the shard's checkpoints have superseded from its tree.
-    fn collect_garbage(&self, shard: &Shard) {
+    fn collect_garbage(&self, shard: &ReplicaHandle) {
         let is_open = !shard.is_damaged() && !shard.is_scrubbing();
         if let Some(job) = is_open.then(|| shard.reader.gc_job()).flatten() {
             self.run_job(shard, || job.run());
@@ -261,7 +261,7 @@ impl Checkpointer {
     /// it. After other damage the frozen layer stays in memory, because readers may still use it.
     fn run_job<T>(
         &self,
-        shard: &Shard,
+        shard: &ReplicaHandle,
         job: impl FnOnce() -> Result<T, StorageError>,
     ) -> Option<T> {
         let group = shard.group;
@@ -307,7 +307,7 @@ impl Checkpointer {
 
     /// Whether the disk has space to checkpoint the shard. It always does above the last quarter of
     /// the reserve, because the delta budget bounds a checkpoint's size.
-    fn has_space_for(&self, shard: &Shard) -> bool {
+    fn has_space_for(&self, shard: &ReplicaHandle) -> bool {
         let delta = shard.stats.delta_bytes.load(Ordering::Relaxed);
         let free = self.disk.space().map_or(u64::MAX, |space| space.free);
         self.disk.level() < DiskLevel::Critical || delta.saturating_mul(4) < free
@@ -325,7 +325,7 @@ impl Checkpointer {
     fn most_urgent(&self, refused: &BTreeSet<GroupId>) -> Option<GroupId> {
         let all = self.shards.all();
         let shards = || all.values().filter(|shard| !refused.contains(&shard.group));
-        let delta = |shard: &Arc<Shard>| shard.stats.delta_bytes.load(Ordering::Relaxed);
+        let delta = |shard: &Arc<ReplicaHandle>| shard.stats.delta_bytes.load(Ordering::Relaxed);
         // Start at half the budget, leaving the rest for writes that arrive during the checkpoint.
         let (used, limit) = (self.budget.used(), self.budget.limit());
         if used > limit / 2 {
@@ -380,7 +380,7 @@ impl Checkpointer {
     }
 
     /// Writes the shard's oldest delta layer, and returns the last index that it covers.
-    fn write_step(&self, shard: &Shard, freeze: Freeze) -> Option<Index> {
+    fn write_step(&self, shard: &ReplicaHandle, freeze: Freeze) -> Option<Index> {
         let (group, started) = (shard.group, Instant::now());
         let (reply, frozen) = oneshot::channel();
         self.apply.push(group, ApplyInput::Freeze { group, freeze, reply });

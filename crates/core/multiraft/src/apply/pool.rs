@@ -27,7 +27,7 @@ use tokio::sync::oneshot;
 use tracing::{error, info, warn};
 
 use self::repair::RepairStep;
-use crate::Shard;
+use crate::ReplicaHandle;
 use crate::apply::map_cell::MapCell;
 use crate::error::{InstallError, ScrubError};
 use crate::fatal::FatalHook;
@@ -37,7 +37,7 @@ use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
 use crate::panic_guard::guarded;
 use crate::replica::group::CommittedEntry;
-use crate::replica::shard::damage::StateDamage;
+use crate::replica::handle::damage::StateDamage;
 use crate::replica::snapshots::StagedSnapshots;
 use crate::request::{ProposalOutcome, respond_all};
 
@@ -138,7 +138,7 @@ impl Wake for Inbox<ApplyInput> {
 
 /// A replica's state machine and store, owned by its apply thread.
 pub(crate) struct Applier {
-    pub(crate) shard: Arc<Shard>,
+    pub(crate) shard: Arc<ReplicaHandle>,
     pub(crate) store: ShardStore,
     /// `None` while the replica is paused.
     pub(crate) machine: Option<StateMachine>,
@@ -537,7 +537,12 @@ fn publish_map(machine: &StateMachine, cell: &MapCell) {
     }
 }
 
-fn publish_watermark(machine: &mut StateMachine, shard: &Shard, applied: LogId, log_time: u64) {
+fn publish_watermark(
+    machine: &mut StateMachine,
+    shard: &ReplicaHandle,
+    applied: LogId,
+    log_time: u64,
+) {
     shard.set_watermark(machine.watermark(applied, log_time));
     shard.add_lease_hints(machine.take_lease_hints());
     if let Some(deadline_ms) = machine.take_earliest_deadline() {
@@ -591,7 +596,7 @@ mod tests {
         let store = ShardStore::create(&sled, init, budget).expect("a store");
         let mut applier = Applier {
             fatal: FatalHook(|error| panic!("the storage failed: {error}")),
-            shard: Arc::new(Shard::new(
+            shard: Arc::new(ReplicaHandle::new(
                 group,
                 replica,
                 ShardSpan::ALL,

@@ -12,8 +12,8 @@ use tracing::info;
 use super::Engine;
 use crate::apply::pool::ApplyInput;
 use crate::apply::pool::repair::RepairStep;
-use crate::replica::shard::damage::StateDamage;
-use crate::{Shard, SnapshotRequest};
+use crate::replica::handle::damage::StateDamage;
+use crate::{ReplicaHandle, SnapshotRequest};
 
 /// The counter of a repair's session, which no leader reaches.
 const REPAIR_COUNTER: u64 = u64::MAX;
@@ -26,7 +26,7 @@ pub fn is_repair(session: ReplicationSession) -> bool {
 
 impl Engine {
     /// Handles an error of a replica's storage: exits if it is fatal, and else records the damage.
-    pub fn report(&self, shard: &Shard, error: &StorageError) {
+    pub fn report(&self, shard: &ReplicaHandle, error: &StorageError) {
         if error.is_fatal() {
             self.fail(error);
         }
@@ -42,7 +42,7 @@ impl Engine {
     }
 
     /// Records that all rows of a replica with [`StateDamage::Blocks`] have been verified.
-    pub fn blocks_repaired(&self, shard: &Shard) {
+    pub fn blocks_repaired(&self, shard: &ReplicaHandle) {
         if shard.clear_state_damage(StateDamage::Blocks) {
             self.metrics.replica_repairs.inc();
             info!(shard = shard.group.0, "replica: repaired");

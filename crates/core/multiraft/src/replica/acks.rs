@@ -9,7 +9,7 @@ use quorate_raft::{Index, LogId, Raft, Term};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::ack_policy::{AckPolicy, EarlyAck};
-use crate::replica::shard::Shard;
+use crate::replica::handle::ReplicaHandle;
 
 /// One group's share of the early writes' memory. It is well below the core's limit on uncommitted
 /// bytes, so that a fast writer is slowed down before it is rejected.
@@ -32,7 +32,7 @@ pub(crate) struct PendingAcks {
 
 impl PendingAcks {
     /// Registers a proposal that was appended at `at`.
-    pub(crate) fn add(&mut self, at: LogId, policy: AckPolicy, raft: &Raft, shard: &Shard) {
+    pub(crate) fn add(&mut self, at: LogId, policy: AckPolicy, raft: &Raft, shard: &ReplicaHandle) {
         if self.term != at.term {
             *self = Self { term: at.term, ..Self::default() };
         }
@@ -52,7 +52,7 @@ impl PendingAcks {
 
     /// Whether the state machine will accept an unconditional write at the end of the log. Any
     /// entry of an earlier term may be a barrier.
-    fn accepts_writes(&self, raft: &Raft, shard: &Shard) -> bool {
+    fn accepts_writes(&self, raft: &Raft, shard: &ReplicaHandle) -> bool {
         let applied = raft.entry_id(raft.applied());
         applied.is_some_and(|id| id.term == self.term && id.index >= self.barrier)
             && shard.seal().is_none()
@@ -65,7 +65,7 @@ impl PendingAcks {
     }
 
     /// Confirms the proposals that every voter has synced, and frees the memory of applied ones.
-    pub(crate) fn advance(&mut self, raft: &Raft, shard: &Shard) {
+    pub(crate) fn advance(&mut self, raft: &Raft, shard: &ReplicaHandle) {
         if !raft.is_leader() || raft.term() != self.term {
             *self = Self::default();
         }
@@ -77,7 +77,7 @@ impl PendingAcks {
         }
     }
 
-    fn confirm_replicated(&mut self, raft: &Raft, shard: &Shard) {
+    fn confirm_replicated(&mut self, raft: &Raft, shard: &ReplicaHandle) {
         let voters = || raft.membership().voters();
         let slowest = voters().map(|voter| (raft.durable_at(voter.id), voter.node)).min();
         let Some((replicated, node)) = slowest else { return };

@@ -19,8 +19,8 @@ use crate::ack_policy::AckPolicy;
 use crate::clock::TICK;
 use crate::metrics::EngineMetrics;
 use crate::replica::acks::PendingAcks;
+use crate::replica::handle::{Leadership, ReplicaHandle};
 use crate::replica::lagging::Lagging;
-use crate::replica::shard::{Leadership, Shard};
 use crate::request::{Proposal, ProposalOutcome, ProposalRejection, ReadGrant, respond_all};
 
 /// A committed entry and its waiting proposers, usually at most one.
@@ -43,7 +43,7 @@ struct PendingProposal {
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) raft: Raft,
-    pub(crate) shard: Arc<Shard>,
+    pub(crate) shard: Arc<ReplicaHandle>,
     /// The group's key in the loop's timer set. It may precede the core's actual deadline.
     pub(crate) deadline: Ticks,
     /// True while the group is in the loop's list of groups to collect output from.
@@ -81,7 +81,7 @@ pub(crate) struct Group {
 const TERM_JUMP: u64 = 1 << 32;
 
 impl Group {
-    pub(crate) fn new(raft: Raft, shard: Arc<Shard>) -> Self {
+    pub(crate) fn new(raft: Raft, shard: Arc<ReplicaHandle>) -> Self {
         let deadline = raft.next_deadline();
         let mut group = Self {
             raft,

@@ -43,7 +43,7 @@ fn put_until(deadline_ms: u64) -> Bytes {
 }
 
 /// Applies a command, and returns whether the sweeper was notified.
-fn apply(node: &Node, shard: &Shard, payload: Bytes) -> bool {
+fn apply(node: &Node, shard: &ReplicaHandle, payload: Bytes) -> bool {
     let outcome = node.propose(GROUP, payload).blocking_recv();
     let Ok(ProposalOutcome::Applied { at, log_time, .. }) = outcome else { panic!("{outcome:?}") };
     let watermark = shard.watermark();

@@ -104,7 +104,7 @@ fn an_unauthenticated_client_has_no_effect() {
     wait_bulk(&nodes[1], &nodes[0]);
     let honest = heartbeat(1, &nodes[1], &nodes[0], 5);
     nodes[1].transport.send(NodeId(1), honest.clone());
-    nodes[0].recorder.wait_for(&Event::Delivered(NodeId(2), Lane::Control, honest));
+    nodes[0].recorder.wait_for(&Event::Delivered(NodeId(2), LinkKind::Control, honest));
     for heard in nodes[0].recorder.all() {
         match heard {
             Event::Delivered(NodeId(2), _, envelope) => assert_eq!(envelope.term, Term(3)),

@@ -46,7 +46,7 @@ fn bulk_arrives_whole_and_in_order_while_connected() {
         if turn % 20 == 19 {
             // Far below the bound of the queue at any time.
             let wanted = append(1 + (turn * 50 + 50) % 7, from, to, turn * 50 + 50, 300);
-            to.recorder.wait_for(&Event::Delivered(from.id(), Lane::Bulk, wanted));
+            to.recorder.wait_for(&Event::Delivered(from.id(), LinkKind::Bulk, wanted));
         }
     }
     let got: Vec<u64> = to
@@ -54,7 +54,9 @@ fn bulk_arrives_whole_and_in_order_while_connected() {
         .all()
         .into_iter()
         .filter_map(|heard| match heard {
-            Event::Delivered(_, Lane::Bulk, envelope) if envelope.group != GroupId(u64::MAX) => {
+            Event::Delivered(_, LinkKind::Bulk, envelope)
+                if envelope.group != GroupId(u64::MAX) =>
+            {
                 match envelope.message {
                     Message::Append { entries, .. } => Some(entries[0].index.0),
                     other => panic!("{other}"),
@@ -75,7 +77,7 @@ fn backpressure_stops_only_the_bulk_lane() {
     let (_fixture, nodes) = cluster(2);
     let (from, to) = (&nodes[0], &nodes[1]);
     let append = |index| append(1, from, to, index, 10);
-    let has = |index| Event::Delivered(from.id(), Lane::Bulk, append(index));
+    let has = |index| Event::Delivered(from.id(), LinkKind::Bulk, append(index));
     to.recorder.full.send_replace(true);
     // The reader asked for room before there was none, so one frame may still be read.
     from.transport.send(to.id(), append(1));
@@ -84,7 +86,7 @@ fn backpressure_stops_only_the_bulk_lane() {
         from.transport.send(to.id(), append(1 + round));
         from.transport.send(to.id(), heartbeat(2, from, to, round));
         let wanted = heartbeat(2, from, to, round);
-        to.recorder.wait_for(&Event::Delivered(from.id(), Lane::Control, wanted));
+        to.recorder.wait_for(&Event::Delivered(from.id(), LinkKind::Control, wanted));
     }
     assert!(!to.recorder.all().contains(&has(2)), "read although there was no room");
     to.recorder.full.send_replace(false);
@@ -103,7 +105,7 @@ fn the_latest_heartbeat_of_every_group_arrives() {
     }
     for group in 1..=groups {
         let wanted = heartbeat(group, from, to, rounds);
-        to.recorder.wait_for(&Event::Delivered(from.id(), Lane::Control, wanted));
+        to.recorder.wait_for(&Event::Delivered(from.id(), LinkKind::Control, wanted));
     }
     let view = from.view(2);
     assert!(view.frames_sent <= view.messages_sent, "{view:?}");

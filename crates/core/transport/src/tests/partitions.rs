@@ -80,7 +80,7 @@ impl Partition {
 /// Waits until what a node says on the control lane arrives: its first frame did so too.
 fn wait_control(from: &Node, to: &Node) {
     let probe = heartbeat(u64::MAX, from, to, 0);
-    let wanted = Event::Delivered(from.id(), Lane::Control, probe.clone());
+    let wanted = Event::Delivered(from.id(), LinkKind::Control, probe.clone());
     let deadline = Instant::now() + TIMEOUT;
     while !to.recorder.all().contains(&wanted) {
         assert!(Instant::now() < deadline, "the control lane does not open");

@@ -22,7 +22,7 @@ fn pair() -> (TestCluster, Node, Node) {
 fn deliver_once(from: &Node, to: &Node) {
     let message = append(1, from, to, 1, 4_096);
     from.transport.send(to.id(), message.clone());
-    to.recorder.wait_for(&Event::Delivered(from.id(), Lane::Bulk, message));
+    to.recorder.wait_for(&Event::Delivered(from.id(), LinkKind::Bulk, message));
 }
 
 #[test]

@@ -27,7 +27,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// Notifications of a node, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    Delivered(NodeId, Lane, Envelope),
+    Delivered(NodeId, LinkKind, Envelope),
     Gossip(NodeId, u64),
     Dropped(GroupId, ReplicaId),
     Connected(NodeId, PeerHello),
@@ -144,7 +144,7 @@ impl Inbound for RecordingInbound {
         self.0.push(Event::WentBack(why.to_owned()));
     }
 
-    fn deliver(&self, from: NodeId, lane: Lane, messages: Vec<Envelope>) {
+    fn deliver(&self, from: NodeId, lane: LinkKind, messages: Vec<Envelope>) {
         let mut heard = self.0.heard.lock();
         heard.extend(messages.into_iter().map(|message| Event::Delivered(from, lane, message)));
         self.0.changed.notify_all();
@@ -554,7 +554,7 @@ pub fn cluster(count: u64) -> (TestCluster, Vec<Node>) {
 /// Waits until the bulk lane carries something: it takes messages once the control lane is up.
 pub fn wait_bulk(from: &Node, to: &Node) {
     let probe = append(u64::MAX, from, to, 0, 0);
-    let wanted = Event::Delivered(from.id(), Lane::Bulk, probe.clone());
+    let wanted = Event::Delivered(from.id(), LinkKind::Bulk, probe.clone());
     let deadline = Instant::now() + TIMEOUT;
     while !to.recorder.all().contains(&wanted) {
         assert!(Instant::now() < deadline, "the bulk lane does not open");

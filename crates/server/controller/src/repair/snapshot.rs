@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quorate_multiraft::{RepairStep, Shard};
+use quorate_multiraft::{RepairStep, ReplicaHandle};
 use quorate_placement::total_bytes;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{AuditRequest, HeldReplica, RequestSnapshotRequest};
@@ -62,7 +62,12 @@ impl Repair {
     }
 
     /// Returns whether the snapshot can be requested.
-    async fn make_room(&self, shard: &Shard, leader: &MapReplica, report: &HeldReplica) -> bool {
+    async fn make_room(
+        &self,
+        shard: &ReplicaHandle,
+        leader: &MapReplica,
+        report: &HeldReplica,
+    ) -> bool {
         let node_ctx = &self.ctx.node_ctx;
         if reports::free_bytes(node_ctx) >= total_bytes(report) {
             return true;

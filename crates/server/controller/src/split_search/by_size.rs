@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_placement::resharding::{BoundarySearch, HashSearch};
 use quorate_proto::raft::v1::SplitKeyOffer;
 use quorate_raft::Index;
@@ -35,7 +35,7 @@ struct Found {
 impl SizeSearch {
     pub(super) fn run(
         &mut self,
-        shard: &Shard,
+        shard: &ReplicaHandle,
         hashes: Option<(u64, u64)>,
         is_lane: bool,
     ) -> Result<SplitKeyOffer, StorageError> {
@@ -73,7 +73,10 @@ impl SizeSearch {
 }
 
 /// Passes each key and its size to `visit`, in order, for as long as that returns `true`.
-fn read_rows(shard: &Shard, mut visit: impl FnMut(&[u8], u64) -> bool) -> Result<(), StorageError> {
+fn read_rows(
+    shard: &ReplicaHandle,
+    mut visit: impl FnMut(&[u8], u64) -> bool,
+) -> Result<(), StorageError> {
     let keyspace = shard.span.keyspace();
     let scan_from = |start| {
         let range = ScanRange { kind: RowKind::User, keyspace, start, end: None };

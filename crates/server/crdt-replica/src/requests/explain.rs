@@ -28,7 +28,7 @@ use super::mode;
 use super::ordered::seal_is_exempt;
 use super::route::route;
 use super::target::{Target, node_names, not_crdt, replica_count};
-use crate::service::EventualService;
+use crate::service::CrdtReplicaService;
 
 /// How long to wait for the writer or leader that would serve the operation.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 /// The operation is invalid.
 pub async fn explain(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     request: ExplainRequest,
 ) -> Result<ExplainResponse, Failure> {
@@ -129,7 +129,7 @@ fn with_leader(response: ExplainResponse, target: &Target<'_>) -> ExplainRespons
 /// # Errors
 /// The operation is invalid.
 pub async fn explain_from_map(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     request: &ExplainRequest,
 ) -> Result<ExplainResponse, Failure> {

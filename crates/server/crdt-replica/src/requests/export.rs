@@ -41,7 +41,7 @@ use crate::access::{self, AccessError, ShardView};
 use crate::context::EXPORTS_MAX;
 use crate::rounds;
 use crate::rows::RowsError;
-use crate::service::EventualService;
+use crate::service::CrdtReplicaService;
 use crate::spool::Spool;
 
 /// How long to wait for the leader and every writer, and then for those that are reachable.
@@ -57,7 +57,7 @@ type Pages = BoxStream<'static, Result<ExportCrdtResponse, Failure>>;
 /// # Errors
 /// The request is invalid, the keyspace is being restored, or no writer can be reached.
 pub async fn export(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     request: ExportCrdtRequest,
 ) -> Result<Pages, Failure> {
@@ -83,7 +83,7 @@ pub async fn export(
 /// # Errors
 /// A leader or writer does not respond.
 pub async fn is_empty(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     name: &str,
 ) -> Result<bool, Failure> {

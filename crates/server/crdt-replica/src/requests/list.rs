@@ -18,7 +18,7 @@ use quorate_router::validate::invalid;
 use super::local::Local;
 use super::route::route;
 use super::target::{Target, schema_of};
-use crate::service::EventualService;
+use crate::service::CrdtReplicaService;
 
 /// The number of shards that are read at once. A listing holds a page of each, and the merged page.
 const SHARDS_IN_FLIGHT: usize = 4;
@@ -28,7 +28,7 @@ const SHARDS_IN_FLIGHT: usize = 4;
 /// # Errors
 /// The request is invalid, or a shard cannot be read.
 pub async fn list_keys(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     mut request: ListKeysRequest,
 ) -> Result<ListKeysResponse, Failure> {

@@ -15,14 +15,14 @@ use super::local::Local;
 use super::route::route;
 use super::target::Target;
 use crate::exchange;
-use crate::service::EventualService;
+use crate::service::CrdtReplicaService;
 
 /// Ends all updates of a key.
 ///
 /// # Errors
 /// OUTCOME_UNKNOWN if the key is frozen but a writer is silent. The leader completes such a seal.
 pub async fn seal(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     request: SealRequest,
 ) -> Result<SealResponse, Failure> {
@@ -84,7 +84,7 @@ async fn wait_for_seal(local: &Local<'_>, key: &Bytes, index: u64) -> Result<boo
 /// # Errors
 /// The failure's outcome says whether the key may have been erased.
 pub async fn erase(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     request: EraseRequest,
 ) -> Result<EraseResponse, Failure> {
@@ -108,7 +108,7 @@ async fn serve_erase(local: Local<'_>, key: &Bytes) -> Result<EraseResponse, Fai
 /// # Errors
 /// WRONG_KIND unless the key is a bounded counter, or a writer cannot be reached.
 pub async fn reclaim_rights(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     request: ReclaimRightsRequest,
 ) -> Result<ReclaimRightsResponse, Failure> {

@@ -12,14 +12,14 @@ use quorate_router::context::RequestContext;
 use super::local::Local;
 use super::route::route_as;
 use super::target::Target;
-use crate::service::EventualService;
+use crate::service::CrdtReplicaService;
 
 /// Reads a key, with one page of its members.
 ///
 /// # Errors
 /// The request is invalid, or the writers that it needs cannot be reached.
 pub async fn read(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     request: ReadRequest,
 ) -> Result<ReadResponse, Failure> {

@@ -17,7 +17,7 @@ use quorate_state_machine::Map;
 use tokio::time::Instant;
 
 use crate::context::EventualContext;
-use crate::service::EventualService;
+use crate::service::CrdtReplicaService;
 
 /// Waits for other nodes end up to this long before the deadline, so that a distant client still
 /// learns the outcome.
@@ -42,7 +42,7 @@ impl<'a> Target<'a> {
 
     /// Finds the shard of a key in the CRDT keyspace `name`.
     pub async fn of_key(
-        service: &'a EventualService,
+        service: &'a CrdtReplicaService,
         context: &'a RequestContext,
         name: &str,
         key: &[u8],

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::local::Local;
 use super::route::route;
 use super::target::Target;
-use crate::service::EventualService;
+use crate::service::CrdtReplicaService;
 use crate::writer::Writer;
 
 /// The minimum pause between two checks at a local writer.
@@ -34,7 +34,7 @@ const PAUSE_FACTOR: u32 = 4;
 /// # Errors
 /// The request is invalid, too many wait already, or no writer can be reached.
 pub async fn await_threshold(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     mut request: AwaitThresholdRequest,
 ) -> Result<AwaitThresholdResponse, Failure> {

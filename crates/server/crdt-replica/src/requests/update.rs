@@ -20,14 +20,14 @@ use super::route::route;
 use super::target::{Target, replica_count};
 use crate::access::{self, AccessError};
 use crate::exchange;
-use crate::service::EventualService;
+use crate::service::CrdtReplicaService;
 
 /// Applies an update at one writer.
 ///
 /// # Errors
 /// The failure's outcome says whether the update may have been applied.
 pub async fn update(
-    service: &EventualService,
+    service: &CrdtReplicaService,
     context: &RequestContext,
     request: UpdateRequest,
 ) -> Result<UpdateResponse, Failure> {

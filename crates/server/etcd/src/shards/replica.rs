@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_admission::{Budget, User};
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{KeyValue, RangeRequest, TxnRequest};
@@ -67,7 +67,7 @@ impl Replicas {
         node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
         keyspace: &MapKeyspace,
-        shard: Arc<Shard>,
+        shard: Arc<ReplicaHandle>,
         request: &Arc<ReadEtcdRequest>,
     ) -> Result<Served, Failure> {
         if let Some(Query::Changes(changes)) = &request.query {
@@ -127,7 +127,7 @@ impl Replicas {
 }
 
 /// Waits until the replica has reached a revision, or is sealed and never will.
-pub(super) async fn wait_for_revision(shard: &Shard, revision: u64) {
+pub(super) async fn wait_for_revision(shard: &ReplicaHandle, revision: u64) {
     loop {
         // The watermark covers an entry before the index does.
         let next = Index(shard.applied_index.applied().0 + 1);
@@ -139,7 +139,7 @@ pub(super) async fn wait_for_revision(shard: &Shard, revision: u64) {
 }
 
 /// Waits a while for the state from which a response continues. Returns `false` if it is missing.
-async fn wait_to_continue(shard: &Shard, request: &ReadEtcdRequest) -> bool {
+async fn wait_to_continue(shard: &ReplicaHandle, request: &ReadEtcdRequest) -> bool {
     let deadline = Instant::now() + POLL_TIMEOUT;
     match request.query {
         Some(_) => timeout_at(deadline, wait_for_revision(shard, request.continues)).await,
@@ -149,7 +149,11 @@ async fn wait_to_continue(shard: &Shard, request: &ReadEtcdRequest) -> bool {
 }
 
 /// Waits a while for a revision after the given one. Returns `false` if the replica is stale.
-async fn wait_for_changes(node_ctx: &NodeContext, shard: &Shard, changes: &EtcdChanges) -> bool {
+async fn wait_for_changes(
+    node_ctx: &NodeContext,
+    shard: &ReplicaHandle,
+    changes: &EtcdChanges,
+) -> bool {
     let deadline = Instant::now() + POLL_TIMEOUT;
     if shard.seal().is_some() {
         return true;
@@ -183,7 +187,7 @@ struct Read {
     replicas: Arc<Replicas>,
     user: User,
     node_ctx: Arc<NodeContext>,
-    shard: Arc<Shard>,
+    shard: Arc<ReplicaHandle>,
     min_revision: u64,
     request: Arc<ReadEtcdRequest>,
 }

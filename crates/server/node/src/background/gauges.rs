@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_crdt_replica::EventualService;
+use quorate_crdt_replica::CrdtReplicaService;
 use quorate_gossip::Fault;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::ClockOffsets;
@@ -26,7 +26,7 @@ pub async fn run(
     metrics: Arc<Metrics>,
     transport: Transport,
     service: PeerService,
-    eventual: EventualService,
+    crdt_replica: CrdtReplicaService,
 ) {
     let mut interval = tokio::time::interval(POLL_INTERVAL);
     let mut watch = ClockWatch::default();
@@ -36,7 +36,7 @@ pub async fn run(
         groups(&node_ctx, &metrics.node).await;
         peers(&node_ctx, &metrics, &transport);
         keyspaces(&node_ctx, &metrics);
-        eventual.update_gauges();
+        crdt_replica.update_gauges();
         node_ctx.map.get().iter().for_each(|map| placement(&metrics, map.proto()));
         if let Some(map) = node_ctx.map.get().filter(|map| map.epoch() != assessed_epoch) {
             assessed_epoch = map.epoch();

@@ -18,7 +18,7 @@ use quorate_proto::v1::ClusterMap;
 use quorate_proto::version::feature_level;
 use quorate_router::append_turns::AppendTurns;
 use quorate_router::connections::Connections;
-use quorate_router::lifecycle::Membership;
+use quorate_router::lifecycle::MemberStanding;
 use quorate_router::map_sync::MetaGroupSync;
 use quorate_router::members::MemberHints;
 use quorate_router::node_context::NodeContext;
@@ -74,7 +74,7 @@ impl Node {
         engine.clocks().set_awaits_reports(true);
         let (inbound, gossip_inbox) = self.build_inbound(&engine, &sled, &map_cell);
         let watermarks = peer_watermarks::with_store(watermarks, records.clone());
-        self.cell.lifecycle.set_membership(Membership::Unconfirmed);
+        self.cell.lifecycle.set_membership(MemberStanding::Unconfirmed);
         let transport = self.start_transport(&formed, nodes, watermarks, &inbound)?;
         if let Some(map) = map_cell.get() {
             transport.set_map(map.epoch(), map.cluster_version());

@@ -36,7 +36,7 @@ impl Node {
     ) {
         let metrics = &self.metrics;
         let (data, lease) = (metrics.data.clone(), metrics.lease.clone());
-        self.run_until_stopped(self.data.attach(node_ctx, data, &self.leases, lease));
+        self.run_until_stopped(self.shard_leader.attach(node_ctx, data, &self.leases, lease));
         let limits = WatchLimits {
             watches_max: self.config.max_watches,
             buffer_bytes: self.config.memory.watch_buffer_budget() as usize
@@ -47,12 +47,12 @@ impl Node {
             limits,
             metrics.watch.clone(),
         ));
-        self.run_until_stopped(self.eventual.attach(
+        self.run_until_stopped(self.crdt_replica.attach(
             node_ctx.clone(),
             self.identity.incarnation(),
             journal,
             journals,
-            metrics.eventual.clone(),
+            metrics.crdt_replica.clone(),
         ));
     }
 
@@ -111,7 +111,7 @@ impl Node {
         RunningNode { node_ctx, transport, records, database, .. }: &RunningNode,
     ) {
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
-        let eventual = self.eventual.clone();
+        let eventual = self.crdt_replica.clone();
         tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service, eventual));
         self.run_until_stopped(quorate_router::time::keep_witnesses(node_ctx.clone()));
         let swapper = self.controller.keyspace_swapper();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_datadir::{Identity, RemovalReason};
 use quorate_proto::v1::ClusterMap;
-use quorate_router::lifecycle::Membership;
+use quorate_router::lifecycle::MemberStanding;
 use quorate_router::node_context::NodeContext;
 use quorate_transport::{Answer, Transport};
 use tokio::time::sleep;
@@ -20,7 +20,7 @@ const MAJORITY_WAIT: Duration = Duration::from_secs(3);
 /// How long it waits for the others, which an offline recovery may have made the whole cluster.
 const MINORITY_WAIT: Duration = Duration::from_secs(1);
 
-/// The task that keeps the node's [`Membership`] current.
+/// The task that keeps the node's [`MemberStanding`] current.
 pub struct MembershipWatch {
     pub node_ctx: Arc<NodeContext>,
     pub identity: Arc<Identity>,
@@ -48,12 +48,12 @@ impl MembershipWatch {
             let wait = start_wait(&answers, epoch).saturating_sub(started.elapsed());
             let is_waiting = !has_served && !wait.is_zero();
             if let Some(why) = objection(&answers, epoch) {
-                if lifecycle.set_membership(Membership::Out(why.clone())) {
+                if lifecycle.set_membership(MemberStanding::Out(why.clone())) {
                     warn!(why, "membership: refused; the node does not serve");
                 }
             } else if is_waiting {
-                lifecycle.set_membership(Membership::Unconfirmed);
-            } else if lifecycle.set_membership(Membership::Member) {
+                lifecycle.set_membership(MemberStanding::Unconfirmed);
+            } else if lifecycle.set_membership(MemberStanding::Member) {
                 has_served = true;
                 info!(took = ?started.elapsed(), "membership: no peer objects");
             }

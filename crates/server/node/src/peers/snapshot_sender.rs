@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_controller::{ClientLoad, LoadMonitor, META, is_ahead_of_log, may_throttle};
-use quorate_multiraft::{Shard, SnapshotRequest, is_repair};
+use quorate_multiraft::{ReplicaHandle, SnapshotRequest, is_repair};
 use quorate_placement::moves;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::{GroupId, NodeId};
@@ -47,7 +47,7 @@ struct SnapshotSender {
 
 impl SnapshotSender {
     /// Returns the pace of a snapshot of `shard`, disregarding log growth.
-    fn pace(&self, shard: &Shard) -> CopyPace {
+    fn pace(&self, shard: &ReplicaHandle) -> CopyPace {
         let Self { node_ctx, transport, load_monitor, to_voters, .. } = self;
         let is_up = |node| {
             node == node_ctx.node.0 || transport.peer(NodeId(node)).is_some_and(|it| it.connected)
@@ -66,7 +66,7 @@ impl SnapshotSender {
     }
 
     /// Returns the size of the shard's log and backlog as a fraction of `retain_bytes`.
-    fn log_fraction(&self, shard: &Shard) -> f64 {
+    fn log_fraction(&self, shard: &ReplicaHandle) -> f64 {
         log_bytes(shard) as f64 / self.retain_bytes as f64
     }
 
@@ -86,7 +86,7 @@ impl SnapshotSender {
     }
 
     /// Takes a checkpoint if the log is too long to leave time for throttling.
-    async fn checkpoint_if_needed(&self, shard: &Shard) {
+    async fn checkpoint_if_needed(&self, shard: &ReplicaHandle) {
         if self.log_fraction(shard) >= LOG_FRACTION_MAX && self.pace(shard) != CopyPace::Full {
             // On timeout, the previous checkpoint is used.
             let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
@@ -95,12 +95,12 @@ impl SnapshotSender {
 }
 
 /// Returns the size of the shard's log and backlog.
-fn log_bytes(shard: &Shard) -> u64 {
+fn log_bytes(shard: &ReplicaHandle) -> u64 {
     shard.log_bytes() + shard.stats.backlog_bytes.load(Ordering::Relaxed)
 }
 
 /// Returns whether much of a new replica's data would arrive as log entries.
-fn has_long_log(shard: &Shard) -> bool {
+fn has_long_log(shard: &ReplicaHandle) -> bool {
     let header = shard.reader.header();
     let short = SHORT_LOG_BYTES.max(header.applied_state.counts.bytes / SHORT_LOG_DIVISOR);
     shard.reader.applied() > header.applied().index && log_bytes(shard) > short
@@ -205,7 +205,7 @@ async fn send_snapshot(
 struct Chunks {
     source: StoredSnapshot,
     /// The replica to mark as damaged if the checkpoint is.
-    shard: Arc<Shard>,
+    shard: Arc<ReplicaHandle>,
 }
 
 impl Chunks {

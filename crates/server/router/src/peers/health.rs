@@ -4,7 +4,7 @@
 //! costs only a hop.
 
 use quorate_gossip::Fault;
-use quorate_multiraft::{Leadership, Shard};
+use quorate_multiraft::{Leadership, ReplicaHandle};
 use quorate_proto::v1::MemberState;
 use quorate_raft::NodeId;
 
@@ -55,7 +55,7 @@ pub fn is_out_of_reach(node_ctx: &NodeContext, peer: NodeId) -> bool {
 /// Whether a cut link may separate a local replica from its leader, and another voter can take its
 /// requests. Without such a link, an election is under way, and forwarding would not help.
 #[must_use]
-pub fn is_cut_off(node_ctx: &NodeContext, shard: &Shard, leadership: Leadership) -> bool {
+pub fn is_cut_off(node_ctx: &NodeContext, shard: &ReplicaHandle, leadership: Leadership) -> bool {
     let is_separated = match leadership.leader {
         Some(leader) => is_cut(node_ctx, leader),
         None => shard.members().voters().any(|voter| is_cut(node_ctx, voter.node)),
@@ -65,7 +65,7 @@ pub fn is_cut_off(node_ctx: &NodeContext, shard: &Shard, leadership: Leadership)
 
 /// Whether a local replica cannot keep up with its leader, while another voter can.
 #[must_use]
-pub fn is_impaired(node_ctx: &NodeContext, shard: &Shard, leadership: Leadership) -> bool {
+pub fn is_impaired(node_ctx: &NodeContext, shard: &ReplicaHandle, leadership: Leadership) -> bool {
     if leadership.leader == Some(node_ctx.node) {
         return false;
     }
@@ -80,7 +80,7 @@ pub fn is_impaired(node_ctx: &NodeContext, shard: &Shard, leadership: Leadership
 pub fn skips_replica(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     leadership: Leadership,
 ) -> bool {
     context.hops < HOPS_MAX && is_impaired(node_ctx, shard, leadership)
@@ -96,7 +96,7 @@ pub(super) fn is_cut(node_ctx: &NodeContext, peer: NodeId) -> bool {
         && members.faults().active.contains(&Fault::link(node_ctx.node.0, peer.0))
 }
 
-fn has_healthy_voter(node_ctx: &NodeContext, shard: &Shard) -> bool {
+fn has_healthy_voter(node_ctx: &NodeContext, shard: &ReplicaHandle) -> bool {
     shard.members().voters().map(|voter| voter.node).any(|node| {
         node != node_ctx.node && is_linked(node_ctx, node) && !node_ctx.members.is_disk_slow(node)
     })

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{MapNode, MapReplica};
 use quorate_raft::{GroupId, NodeId};
@@ -18,7 +18,7 @@ use crate::observations::Setback;
 /// How a call reaches the leader of a shard.
 pub(super) enum LeaderRoute {
     /// The local voter follows this node.
-    Known(NodeId, Arc<Shard>),
+    Known(NodeId, Arc<ReplicaHandle>),
     /// The node may lead. If it `relays`, it passes the call to the leader that it knows.
     Guess { node: NodeId, relays: bool },
     /// Any of these nodes forwards the request to the leader by itself.

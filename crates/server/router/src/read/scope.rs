@@ -5,7 +5,7 @@
 //! ordered before those transactions, and so cannot be starved. A scan also checks its pin.
 
 use bytes::Bytes;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::{LockSet, RangeLock};
 use quorate_proto::v1::Failure;
 use quorate_state_machine::{Conflict, LogTime, Watermark};
@@ -63,7 +63,7 @@ impl ReadScope<'_> {
         self,
         node_ctx: &NodeContext,
         context: &RequestContext,
-        shard: &Shard,
+        shard: &ReplicaHandle,
         level: &Consistency,
     ) -> Result<bool, Failure> {
         let conflicts = self.conflicts(&shard.watermark());

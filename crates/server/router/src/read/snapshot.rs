@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::history::{HistoryError, PastRows};
 use quorate_state_machine::{LogTime, Record, Watermark};
@@ -22,7 +22,7 @@ use crate::recording::{compacted, keep_cut, not_recording, wait_for_recording, w
 pub(super) async fn wait_for_cut(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     scope: ReadScope<'_>,
     at: LogTime,
 ) -> Result<bool, Failure> {
@@ -58,7 +58,7 @@ pub(super) async fn wait_for_cut(
 pub(super) async fn get(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Arc<Shard>,
+    shard: &Arc<ReplicaHandle>,
     key: Bytes,
     at: LogTime,
 ) -> Result<Option<Record>, Failure> {
@@ -69,7 +69,7 @@ pub(super) async fn get(
 
 /// The blocking part of [`get`].
 pub(crate) fn record_at(
-    shard: &Shard,
+    shard: &ReplicaHandle,
     key: &[u8],
     at: LogTime,
 ) -> Result<Option<Record>, HistoryError> {
@@ -79,7 +79,7 @@ pub(crate) fn record_at(
 /// Explains why a shard cannot be read at a cut.
 pub(crate) fn history_failure(
     node_ctx: &NodeContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     at: LogTime,
     error: HistoryError,
 ) -> Failure {

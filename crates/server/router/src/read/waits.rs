@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_multiraft::{Leadership, ReadGrant, ReadIndexRequest, Shard};
+use quorate_multiraft::{Leadership, ReadGrant, ReadIndexRequest, ReplicaHandle};
 use quorate_proto::v1::{Failure, KeyspaceMode, Reason, Receipt, SessionToken};
 use quorate_raft::{GroupId, Index};
 use quorate_state_machine::wrong_mode;
@@ -48,7 +48,7 @@ pub enum ReadRoute {
 pub fn ready<'a>(
     node_ctx: &'a Arc<NodeContext>,
     context: &'a RequestContext,
-    shard: &'a Shard,
+    shard: &'a ReplicaHandle,
     level: &'a Consistency,
 ) -> BoxFuture<'a, Result<ReadRoute, Failure>> {
     Box::pin(async move { ready_for(node_ctx, context, shard, level, &ReadScope::Unchecked).await })
@@ -58,7 +58,7 @@ pub fn ready<'a>(
 pub(crate) async fn ready_for(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     level: &Consistency,
     scope: &ReadScope<'_>,
 ) -> Result<ReadRoute, Failure> {
@@ -82,7 +82,7 @@ pub(crate) async fn ready_for(
 }
 
 /// Whether the map lists the local replica as a read replica that has finished its initial copy.
-fn is_reader(node_ctx: &NodeContext, shard: &Shard) -> bool {
+fn is_reader(node_ctx: &NodeContext, shard: &ReplicaHandle) -> bool {
     let (Some(map), id) = (node_ctx.map.get(), shard.replica.id.0) else { return false };
     let mut replicas = map.shard(shard.group).into_iter().flat_map(|owner| &owner.replicas);
     replicas.any(|replica| replica.replica_id == id && replica.reader)
@@ -93,7 +93,7 @@ fn is_reader(node_ctx: &NodeContext, shard: &Shard) -> bool {
 async fn ready_at_reader(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     level: &Consistency,
     scope: &ReadScope<'_>,
 ) -> ReadRoute {
@@ -113,7 +113,7 @@ fn catch_up_deadline(context: &RequestContext) -> Instant {
 async fn establish_level(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     level: &Consistency,
     scope: &ReadScope<'_>,
 ) -> Result<ReadRoute, Failure> {
@@ -199,7 +199,7 @@ async fn establish_level(
 
 /// Whether the token may name a child of this shard, which only the leader can rule out. A token
 /// that names a parent is always satisfied, because a child starts with all its parents' writes.
-fn names_newer_shard(node_ctx: &NodeContext, token: &SessionToken, shard: &Shard) -> bool {
+fn names_newer_shard(node_ctx: &NodeContext, token: &SessionToken, shard: &ReplicaHandle) -> bool {
     let Some(map) = node_ctx.map.get() else { return false };
     let is_unknown = |id| map.shard(GroupId(id)).is_none();
     let mut younger = token.parts.iter().filter(|part| part.shard > shard.group.0).peekable();
@@ -213,7 +213,7 @@ fn names_newer_shard(node_ctx: &NodeContext, token: &SessionToken, shard: &Shard
 async fn wait_for_read_index(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     by_lease: bool,
 ) -> Result<bool, Failure> {
     let started = Instant::now();
@@ -241,7 +241,7 @@ async fn wait_for_read_index(
 /// A quorum has not confirmed the leader in time, or the replica is too far behind.
 pub fn catch_up<'a>(
     node_ctx: &'a NodeContext,
-    shard: &'a Shard,
+    shard: &'a ReplicaHandle,
 ) -> BoxFuture<'a, Result<(), Failure>> {
     Box::pin(async move {
         let context = RequestContext::internal();
@@ -253,7 +253,7 @@ pub fn catch_up<'a>(
 /// Returns whether a replica is recent enough to serve watches, or becomes so by `deadline`.
 pub fn is_current<'a>(
     node_ctx: &'a NodeContext,
-    shard: &'a Shard,
+    shard: &'a ReplicaHandle,
     deadline: Instant,
 ) -> BoxFuture<'a, bool> {
     Box::pin(async move {
@@ -272,7 +272,7 @@ pub fn is_current<'a>(
 }
 
 /// An upper bound on the staleness of the applied state, if known.
-fn local_staleness(shard: &Shard) -> Option<Duration> {
+fn local_staleness(shard: &ReplicaHandle) -> Option<Duration> {
     shard.age().filter(|(_, index)| shard.applied_index.applied() >= *index).map(|(age, _)| age)
 }
 
@@ -281,7 +281,7 @@ fn local_staleness(shard: &Shard) -> Option<Duration> {
 async fn wait_until_fresh(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     bound: Duration,
 ) -> Result<Option<Duration>, Failure> {
     if let Some((age, index)) = shard.age().filter(|(age, _)| *age <= bound) {
@@ -312,7 +312,7 @@ async fn wait_until_fresh(
 async fn read_index(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     by_lease: bool,
 ) -> Result<Index, Failure> {
     let mut deadline = None;
@@ -352,7 +352,7 @@ async fn read_index(
     }
 }
 
-async fn wait_applied(until: Instant, shard: &Shard, index: Index) -> Result<(), Failure> {
+async fn wait_applied(until: Instant, shard: &ReplicaHandle, index: Index) -> Result<(), Failure> {
     if shard.applied_index.applied() >= index {
         return Ok(());
     }
@@ -376,7 +376,7 @@ async fn wait_applied(until: Instant, shard: &Shard, index: Index) -> Result<(),
 async fn wait_for_token(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     wanted: Index,
 ) -> Result<bool, Failure> {
     if shard.applied_index.applied() >= wanted {

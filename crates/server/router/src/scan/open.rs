@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::try_join_all;
 use quorate_admission::Permit;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{Failure, MapShard, Reason, Receipt, ScanRequest, ScanResponse};
 use quorate_raft::GroupId;
 use quorate_state_machine::history::PastRows;
@@ -37,7 +37,7 @@ pub const ONLY_SHARD_HEADER: &str = "quorate-scan-shard";
 /// A shard that can be read at the level of the scan.
 enum OpenedShard {
     /// A local shard, and its receipt without the final index.
-    Local(Arc<Shard>, Receipt),
+    Local(Arc<ReplicaHandle>, Receipt),
     Remote(RemoteScan),
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_admission::{Budget, Permit};
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_state_machine::{Conflict, IntentTable};
 use quorate_storage::{RowKind, SCAN_PINS_MAX, ScanPin, ScanRange, StorageError};
@@ -32,7 +32,7 @@ pub(super) enum Pinned {
 }
 
 /// Pins the applied state, whatever intents it has.
-pub(super) fn pin(node_ctx: &NodeContext, shard: &Shard) -> Result<ScanPin, Failure> {
+pub(super) fn pin(node_ctx: &NodeContext, shard: &ReplicaHandle) -> Result<ScanPin, Failure> {
     shard.reader.pin().map_err(|error| match error {
         StorageError::TooManyPins { .. } => too_many(node_ctx, shard),
         error => storage_failure(node_ctx, shard, &error),
@@ -43,7 +43,7 @@ pub(super) fn pin(node_ctx: &NodeContext, shard: &Shard) -> Result<ScanPin, Fail
 pub(super) fn pin_share(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
 ) -> Result<PinShare, Failure> {
     // The registry keeps a budget only while one of its pins refers to it.
     let pins = node_ctx.scan_pins.get(shard.group.0, || Budget::new(SCAN_PINS_MAX as u64));
@@ -57,7 +57,7 @@ pub(super) struct PinShare {
     _pins: Arc<Budget>,
 }
 
-fn too_many(node_ctx: &NodeContext, shard: &Shard) -> Failure {
+fn too_many(node_ctx: &NodeContext, shard: &ReplicaHandle) -> Failure {
     node_ctx.metrics.shed.record(ShedReason::ScanPins);
     let message = format!(
         "too many scans of shard {} are in progress; the limit is {SCAN_PINS_MAX}, of which a user \
@@ -73,7 +73,7 @@ fn too_many(node_ctx: &NodeContext, shard: &Shard) -> Failure {
 pub(super) async fn pin_unlocked(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     range: &ScanRange,
 ) -> Result<Pinned, Failure> {
     let (until, mut ticket) = (wait_deadline(context), None);
@@ -114,7 +114,7 @@ pub(super) async fn pin_unlocked(
 async fn conflicts(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     pin: &ScanPin,
     range: &ScanRange,
 ) -> Result<Vec<Conflict>, Failure> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::StreamExt;
 use quorate_admission::Permit;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::code::code_name;
 use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow};
 use quorate_state_machine::history::PastScan;
@@ -21,9 +21,14 @@ use crate::read::read_failure;
 /// One shard's rows, in the order of the scan.
 pub(crate) enum RowSource {
     /// A shard of this node, pinned.
-    Local { shard: Arc<Shard>, rows: Box<Scan>, receipt: Receipt, _share: PinShare },
+    Local { shard: Arc<ReplicaHandle>, rows: Box<Scan>, receipt: Receipt, _share: PinShare },
     /// A shard of this node, at the cut in its receipt.
-    Past { shard: Arc<Shard>, rows: Box<PastScan<ScanPin>>, receipt: Receipt, _share: PinShare },
+    Past {
+        shard: Arc<ReplicaHandle>,
+        rows: Box<PastScan<ScanPin>>,
+        receipt: Receipt,
+        _share: PinShare,
+    },
     /// A shard that another node reads.
     Remote(RemoteScan),
 }
@@ -160,7 +165,7 @@ fn describe(status: &tonic::Status) -> String {
 
 fn to_row(
     pin: &ScanPin,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     (key, stored): (Bytes, StoredRecord),
     keys_only: bool,
 ) -> Result<NextRow, ApplyError> {

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::{LockSet, ProgramOutcome};
 use quorate_proto::v1::{CommitResponse, Failure, KeyspaceMode, Program, Receipt};
 use quorate_raft::GroupId;
@@ -72,7 +72,7 @@ pub(super) async fn read(
 
 /// Evaluates the program on a new pin, unless that has a conflicting intent.
 fn run(
-    shard: &Shard,
+    shard: &ReplicaHandle,
     program: &Program,
     locks: &LockSet,
 ) -> Result<Option<(AppliedState, ProgramOutcome)>, ApplyError> {

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_multiraft::{AckPolicy, Shard};
+use quorate_multiraft::{AckPolicy, ReplicaHandle};
 use quorate_proto::method::Method;
 use quorate_proto::v1::{AckLevel, Failure, KeyspaceSettings, NodePhase, Reason};
 use quorate_state_machine::{CommandResponse, LogTime};
@@ -25,7 +25,7 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(250);
 pub(super) struct LocalWrite<'a> {
     pub(super) node_ctx: &'a NodeContext,
     pub(super) context: &'a RequestContext,
-    pub(super) shard: &'a Shard,
+    pub(super) shard: &'a ReplicaHandle,
     pub(super) command: &'a ValidatedWrite,
 }
 
@@ -141,7 +141,7 @@ impl LocalWrite<'_> {
     }
 }
 
-fn fewer_copies(shard: &Shard, cause: &str) -> Failure {
+fn fewer_copies(shard: &ReplicaHandle, cause: &str) -> Failure {
     let shard = shard.group.0;
     let message = format!(
         "the write is applied, and durable on a quorum of shard {shard}, but {cause}; a retry in \

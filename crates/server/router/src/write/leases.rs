@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::LiveLease;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::v1::{Failure, Program};
@@ -49,7 +49,7 @@ impl ValidatedWrite {
         &mut self,
         node_ctx: &NodeContext,
         context: &RequestContext,
-        shard: &Shard,
+        shard: &ReplicaHandle,
     ) -> Result<(), Failure> {
         let mut ids = self.lease_ids();
         if !ids.is_empty() && !self.needs_coordinator(&shard.span) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_multiraft::{CancelFlag, Proposal, Shard};
+use quorate_multiraft::{CancelFlag, Proposal, ReplicaHandle};
 use quorate_proto::v1::{AckLevel, Failure, ReadLevel, Reason, Receipt};
 use quorate_raft::LogId;
 use quorate_state_machine::{CommandResponse, LogTime, OperationResult, WriteResult};
@@ -62,7 +62,7 @@ async fn wait_for_queue(
 pub async fn propose_local(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     proposal: LocalProposal,
 ) -> Result<Option<(Receipt, CommandResponse)>, Failure> {
     let (started, is_repeatable) = (Instant::now(), proposal.write.is_some());

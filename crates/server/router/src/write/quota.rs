@@ -1,6 +1,6 @@
 //! Rejection of writes to a keyspace that is over its quota.
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{Failure, MapKeyspace};
 
 use super::is_replay;
@@ -15,7 +15,7 @@ pub(super) async fn check_exempt(
     node_ctx: &NodeContext,
     context: &RequestContext,
     keyspace: &MapKeyspace,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     write: &ValidatedWrite,
 ) -> Result<(), Failure> {
     if !write.stores_value() || is_replay(node_ctx, context, shard, write).await {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::CommandSession;
 use quorate_proto::span::ShardSpan;
@@ -91,7 +91,7 @@ impl ValidatedWrite {
         &self,
         node_ctx: &NodeContext,
         context: &RequestContext,
-        shard: &Shard,
+        shard: &ReplicaHandle,
     ) -> Option<(Receipt, CommandResponse)> {
         self.session()?;
         let mut command = self.command.clone();

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::LockSet;
 use quorate_proto::v1::{Failure, KeyspaceSettings, Reason};
 use quorate_state_machine::command::needs_clock;
@@ -25,7 +25,11 @@ use crate::time;
 const PIPELINE_WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// Whether a write needs [`WaitingWrite`].
-pub(super) fn may_wait(node_ctx: &NodeContext, shard: &Shard, write: &ValidatedWrite) -> bool {
+pub(super) fn may_wait(
+    node_ctx: &NodeContext,
+    shard: &ReplicaHandle,
+    write: &ValidatedWrite,
+) -> bool {
     shard.has_intents()
         || write.was_blocked()
         || needs_clock(&write.command)
@@ -36,7 +40,7 @@ pub(super) fn may_wait(node_ctx: &NodeContext, shard: &Shard, write: &ValidatedW
 /// it may not, because later writes have already been proposed.
 pub(super) fn check_may_repeat(
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     conflict: &Conflict,
 ) -> Result<(), Failure> {
     if context.stream_slot.is_some() || context.remaining() < RESPONSE_MARGIN {
@@ -62,7 +66,7 @@ pub(super) fn should_resend(
 pub(super) struct WaitingWrite<'a> {
     node_ctx: &'a NodeContext,
     context: &'a RequestContext,
-    shard: &'a Shard,
+    shard: &'a ReplicaHandle,
     /// Held from the first conflict until the write is applied, so that younger Prepares give way.
     ticket: Option<WaitTicket>,
 }
@@ -71,7 +75,7 @@ impl<'a> WaitingWrite<'a> {
     pub(super) fn new(
         node_ctx: &'a NodeContext,
         context: &'a RequestContext,
-        shard: &'a Shard,
+        shard: &'a ReplicaHandle,
     ) -> Self {
         Self { node_ctx, context, shard, ticket: None }
     }

@@ -5,7 +5,7 @@
 //! read-only and checked again. If a write came in between, it gets its old mode back.
 
 use futures::future::try_join_all;
-use quorate_crdt_replica::{EventualService, requests};
+use quorate_crdt_replica::{CrdtReplicaService, requests};
 use quorate_proto::limits::{MIN_REVISION_MAX, TIMEOUT_MAX};
 use quorate_proto::v1::KeyspaceMode::{self, Promoting, ReadOnly, Restoring, Standby};
 use quorate_proto::v1::{
@@ -16,7 +16,7 @@ use quorate_router::context::RequestContext;
 use quorate_router::routing::{RETRY_DELAY, wait_for_route};
 use quorate_router::time;
 use quorate_router::validate::invalid;
-use quorate_shard_leader::DataService;
+use quorate_shard_leader::ShardLeaderService;
 use quorate_state_machine::LogTime;
 use tokio::time::{Instant, timeout_at};
 
@@ -27,8 +27,8 @@ use super::{mirrors, periods};
 #[derive(Clone)]
 pub(super) struct ModeChange {
     pub editor: MapEditor,
-    pub importer: DataService,
-    pub eventual: EventualService,
+    pub importer: ShardLeaderService,
+    pub crdt_replica: CrdtReplicaService,
     pub request: SetModeRequest,
 }
 
@@ -73,7 +73,7 @@ impl ModeChange {
         let MapKeyspace { id, name, mode_epoch, .. } = keyspace;
         let mut is_empty = self.importer.wait_for_mode(context, *id, *mode_epoch).await?.is_empty;
         if keyspace.is_crdt() {
-            is_empty = requests::is_empty(&self.eventual, context, name).await?;
+            is_empty = requests::is_empty(&self.crdt_replica, context, name).await?;
         }
         if is_empty {
             return Ok(());

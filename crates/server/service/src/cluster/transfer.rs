@@ -8,7 +8,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_multiraft::{Leadership, Shard};
+use quorate_multiraft::{Leadership, ReplicaHandle};
 use quorate_proto::v1::{Failure, MapShard, Reason, TransferLeaderRequest, TransferLeaderResponse};
 use quorate_raft::{GroupId, NodeId, ProgressKind, Replica, Status, Term, TransferError};
 use quorate_router::context::RequestContext;
@@ -46,7 +46,7 @@ pub async fn transfer(
     let owner = group_of(&map, request.shard)?;
     let target = target_of(&owner, request.to_node_id)?;
     let shard = node_ctx.engine.shards().get(GroupId(owner.id));
-    let reaches_leader = |shard: &Arc<Shard>| {
+    let reaches_leader = |shard: &Arc<ReplicaHandle>| {
         let now = shard.leadership();
         !now.is_non_voter && (context.hops > 0 || !peers::is_cut_off(node_ctx, shard, now))
     };
@@ -157,7 +157,7 @@ async fn forward_unless_replaced(
     context: &RequestContext,
     leader: NodeId,
     request: &TransferLeaderRequest,
-    shard: &Shard,
+    shard: &ReplicaHandle,
 ) -> Option<Forwarded<TransferLeaderResponse>> {
     let mut leadership = shard.watch_leadership();
     let replaced = async {
@@ -180,7 +180,7 @@ async fn forward_unless_replaced(
 async fn hand_over(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     target: Replica,
     term: Term,
 ) -> Result<(), Failure> {
@@ -233,7 +233,7 @@ fn leads(now: Leadership, node: NodeId, term: Term) -> bool {
 async fn wait_for_step_down(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: &Shard,
+    shard: &ReplicaHandle,
     target: Replica,
     term: Term,
 ) -> Result<(), Failure> {
@@ -249,7 +249,7 @@ async fn wait_for_step_down(
     Err(not_transferred(shard.group.0, still_led(&reason, node_ctx, shard)))
 }
 
-fn still_led(why: &str, node_ctx: &NodeContext, shard: &Shard) -> String {
+fn still_led(why: &str, node_ctx: &NodeContext, shard: &ReplicaHandle) -> String {
     format!("{why}; node {} still leads shard {}", node_ctx.node.0, shard.group.0)
 }
 

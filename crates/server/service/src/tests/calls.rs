@@ -6,7 +6,7 @@ use quorate_proto::v1::cluster_server::Cluster;
 use quorate_proto::v1::{
     Failure, GetInfoRequest, MultiGetRequest, NodePhase, Outcome, ReadLevel, UpdateRequest,
 };
-use quorate_router::lifecycle::{Lifecycle, Membership};
+use quorate_router::lifecycle::{Lifecycle, MemberStanding};
 use quorate_router::read::{self, Consistency};
 
 use super::*;
@@ -94,11 +94,11 @@ fn only_a_member_serves_even_stale_reads() {
             get.read.get_or_insert_default().set_level(ReadLevel::Stale);
             kv.get(Request::new(get)).await.map(drop).map_err(|status| status.code())
         };
-        for membership in [Membership::Unconfirmed, Membership::Out("a clone".into())] {
+        for membership in [MemberStanding::Unconfirmed, MemberStanding::Out("a clone".into())] {
             life.set_membership(membership);
             assert_eq!(read().await, Err(tonic::Code::Unavailable));
             assert_eq!(life.phase(), NodePhase::Starting);
-            life.set_membership(Membership::Member);
+            life.set_membership(MemberStanding::Member);
             assert_eq!((read().await, life.phase()), (Ok(()), NodePhase::Ready));
         }
 
@@ -109,7 +109,7 @@ fn only_a_member_serves_even_stale_reads() {
         let status = in_flight.await.expect_err("it is not acknowledged");
         let (failure, _) = Failure::from_details(status.details()).expect("details");
         assert_eq!(failure.outcome(), Outcome::Unknown);
-        life.set_membership(Membership::Member);
+        life.set_membership(MemberStanding::Member);
         assert_eq!(read().await, Err(tonic::Code::Unavailable));
         node.stop();
     });

@@ -1,7 +1,7 @@
 //! Reads due keys from a shard's expiry rows.
 
 use bytes::Bytes;
-use quorate_multiraft::Shard;
+use quorate_multiraft::ReplicaHandle;
 use quorate_state_machine::{ApplyError, decode_expiry_key, expiry_key};
 use quorate_storage::{RowKind, ScanRange};
 
@@ -45,7 +45,7 @@ pub(super) struct Page {
 
 impl Page {
     /// Reads the keys from `start` on that are due at `now_ms`. May block on the disk.
-    pub fn read(shard: &Shard, start: &Position, now_ms: u64) -> Result<Self, ApplyError> {
+    pub fn read(shard: &ReplicaHandle, start: &Position, now_ms: u64) -> Result<Self, ApplyError> {
         let (watermark, pin) = (shard.watermark(), shard.reader.pin_internal());
         let mut page = Self { free: Vec::new(), locked: Vec::new(), next: Position::before(NEVER) };
         let counts = pin.applied_state().counts;

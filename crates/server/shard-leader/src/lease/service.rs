@@ -23,7 +23,7 @@ use crate::lease::sweeper::LeaseJobs;
 use crate::lease::{leases, locks};
 
 /// Leases and locks on one node. Requests succeed only after
-/// [`DataService::attach`](crate::DataService::attach).
+/// [`ShardLeaderService::attach`](crate::ShardLeaderService::attach).
 ///
 /// Its methods validate and route a request, and check the owner of its leases. Permissions on keys
 /// and admission are up to the caller. Their futures may be dropped at any time.

@@ -6,7 +6,7 @@ use tracing::{info, warn};
 
 use super::{Applier, ApplyThread, publish_map};
 use crate::panic_guard::guarded;
-use crate::replica::shard::damage::StateDamage;
+use crate::replica::handle::damage::StateDamage;
 
 /// A step that [`Engine::repair`](crate::Engine::repair) takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

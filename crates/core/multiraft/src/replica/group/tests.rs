@@ -23,7 +23,14 @@ fn group(dir: &std::path::Path) -> Group {
     let (range, epoch) = (header.span.clone(), header.shard_epoch);
     Group::new(
         raft,
-        Arc::new(Shard::new(GROUP, replica(1), range, epoch, store.reader(), Arc::default())),
+        Arc::new(ReplicaHandle::new(
+            GROUP,
+            replica(1),
+            range,
+            epoch,
+            store.reader(),
+            Arc::default(),
+        )),
     )
 }
 
@@ -420,7 +427,14 @@ fn a_new_voter_answers_no_read_before_it_has_applied_what_was_committed() {
     let raft = Raft::new(Config::default(), GROUP, replica(4), 1, restored, now).unwrap();
     let mut new = Group::new(
         raft,
-        Arc::new(Shard::new(GROUP, replica(4), header.span.clone(), 1, reader, Arc::default())),
+        Arc::new(ReplicaHandle::new(
+            GROUP,
+            replica(4),
+            header.span.clone(),
+            1,
+            reader,
+            Arc::default(),
+        )),
     );
     assert!(new.shard.leadership().is_non_voter);
     for _ in 0..20 {

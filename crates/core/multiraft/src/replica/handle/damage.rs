@@ -4,7 +4,7 @@
 //! |---|---|---|---|
 //! | [`StateDamage::Blocks`] | What it can read | Yes | Values from a peer, or a snapshot |
 //! | [`StateDamage::Whole`] | Nothing | Yes | A snapshot |
-//! | [Damaged](Shard::set_damaged) | Nothing | No | A new replica |
+//! | [Damaged](ReplicaHandle::set_damaged) | Nothing | No | A new replica |
 //!
 //! A replica that cannot apply an entry *pauses*: it serves nothing and holds the committed
 //! entries until it is resumed, so it never diverges.
@@ -18,7 +18,7 @@ use quorate_raft::ReplicaId;
 use quorate_storage::StorageError;
 use tracing::error;
 
-use super::Shard;
+use super::ReplicaHandle;
 
 /// Damage to a replica's stored rows, which leaves its log and its vote intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum StateDamage {
     Whole = 2,
 }
 
-/// The part of a [`Shard`] that tracks damage.
+/// The part of a [`ReplicaHandle`] that tracks damage.
 #[derive(Debug, Default)]
 pub(crate) struct Condition {
     /// Why the replica has to be replaced; set once.
@@ -44,7 +44,7 @@ pub(crate) struct Condition {
     pub(crate) repairing: Mutex<BTreeSet<ReplicaId>>,
 }
 
-impl Shard {
+impl ReplicaHandle {
     /// Marks this replica as one that has to be replaced: it stops serving, and its log is not
     /// relied on. The first reason is kept.
     pub fn set_damaged(&self, reason: &str) {

@@ -79,7 +79,7 @@ pub struct ShardStats {
 
 /// One replica on this node.
 #[derive(Debug)]
-pub struct Shard {
+pub struct ReplicaHandle {
     /// The group; 0 is the meta group.
     pub group: GroupId,
     /// The replica, with this node.
@@ -120,7 +120,7 @@ pub struct Shard {
     awaits_checkpoint: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
-impl Shard {
+impl ReplicaHandle {
     /// A handle of a replica that has just been opened.
     pub(crate) fn new(
         group: GroupId,
@@ -371,7 +371,7 @@ impl Shard {
 /// All replicas of this node, by group. Lookups take no lock.
 #[derive(Debug, Default)]
 pub struct Shards {
-    by_group: ArcSwap<BTreeMap<GroupId, Arc<Shard>>>,
+    by_group: ArcSwap<BTreeMap<GroupId, Arc<ReplicaHandle>>>,
     pub(crate) changes: Arc<ChangedShards>,
     opened_or_removed: watch::Sender<()>,
 }
@@ -379,13 +379,13 @@ pub struct Shards {
 impl Shards {
     /// The replica of a group on this node.
     #[must_use]
-    pub fn get(&self, group: GroupId) -> Option<Arc<Shard>> {
+    pub fn get(&self, group: GroupId) -> Option<Arc<ReplicaHandle>> {
         self.by_group.load().get(&group).cloned()
     }
 
     /// All replicas, in the order of their groups.
     #[must_use]
-    pub fn all(&self) -> Arc<BTreeMap<GroupId, Arc<Shard>>> {
+    pub fn all(&self) -> Arc<BTreeMap<GroupId, Arc<ReplicaHandle>>> {
         self.by_group.load_full()
     }
 
@@ -418,7 +418,7 @@ impl Shards {
         self.opened_or_removed.send_replace(());
     }
 
-    pub(crate) fn insert(&self, shard: &Arc<Shard>) {
+    pub(crate) fn insert(&self, shard: &Arc<ReplicaHandle>) {
         self.by_group.rcu(|current| {
             let mut next = BTreeMap::clone(current);
             next.insert(shard.group, shard.clone());
