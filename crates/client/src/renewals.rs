@@ -76,7 +76,7 @@ impl Keepers {
             _keeper: Arc::clone(&keeper),
         };
         let owner = Arc::new(owner);
-        entries.insert(id, Entry { validity, owner: Arc::downgrade(&owner), due, turn: None });
+        entries.insert(id, Entry { validity, owner: Arc::downgrade(&owner), due, round: None });
         keeper.schedule.changed.notify_one();
         owner
     }
@@ -114,8 +114,8 @@ struct Entry {
     validity: Arc<Validity>,
     owner: Weak<Registration>,
     due: Instant,
-    /// The turn in which an unconfirmed renewal was sent.
-    turn: Option<u64>,
+    /// The round in which an unconfirmed renewal was sent.
+    round: Option<u64>,
 }
 
 impl Entry {
@@ -129,7 +129,7 @@ impl Entry {
 
     /// Returns how early a renewal may be sent in order to share a request.
     fn slack(&self) -> Duration {
-        if self.turn.is_some() { Duration::ZERO } else { self.validity.ttl / 12 }
+        if self.round.is_some() { Duration::ZERO } else { self.validity.ttl / 12 }
     }
 }
 
@@ -145,18 +145,18 @@ impl Schedule {
     /// First attempts and retries are returned separately, and must not share a request: once one
     /// shard has answered, a node waits only briefly for slower ones.
     ///
-    /// A *turn* is the period in which one node is used. This advances `turn` if that node has left
-    /// a renewal unconfirmed.
-    pub fn take_due(&self, now: Instant, turn: &mut u64) -> [Vec<(Duration, u64)>; 2] {
+    /// A *round* is the period in which one node is used. This advances `round` if that node has
+    /// left a renewal unconfirmed.
+    pub fn take_due(&self, now: Instant, round: &mut u64) -> [Vec<(Duration, u64)>; 2] {
         let mut entries = self.entries.lock();
         let due = entries.values_mut().filter(|it| it.due <= now + it.slack() && it.is_active());
         let due: Vec<_> = due.collect();
-        *turn += u64::from(due.iter().any(|entry| entry.turn == Some(*turn)));
+        *round += u64::from(due.iter().any(|entry| entry.round == Some(*round)));
         let (mut fresh, mut retries) = (Vec::new(), Vec::new());
         for entry in due {
-            let group = if entry.turn.is_some() { &mut retries } else { &mut fresh };
+            let group = if entry.round.is_some() { &mut retries } else { &mut fresh };
             group.push((entry.validity.ttl, entry.validity.id));
-            (entry.due, entry.turn) = (now + entry.patience(), Some(*turn));
+            (entry.due, entry.round) = (now + entry.patience(), Some(*round));
         }
         [fresh, retries]
     }
@@ -164,7 +164,7 @@ impl Schedule {
     pub fn record_response(&self, sent: Instant, response: &KeepAliveResponse) {
         self.update(response.renewed.iter().map(|lease| &lease.id), |entry| {
             entry.validity.confirm(sent);
-            (entry.due, entry.turn) = (sent + entry.validity.ttl / RENEWALS_PER_TTL, None);
+            (entry.due, entry.round) = (sent + entry.validity.ttl / RENEWALS_PER_TTL, None);
         });
         self.update(&response.ended, |entry| entry.validity.end());
         self.record_failure(&response.unavailable, SHARD_UNAVAILABLE);
@@ -174,7 +174,7 @@ impl Schedule {
     pub fn record_failure(&self, ids: &[u64], message: &str) {
         let now = Instant::now();
         self.update(ids, |entry| {
-            if entry.turn.is_some() {
+            if entry.round.is_some() {
                 entry.validity.record_failure(message);
                 entry.due = entry.due.min(now + entry.patience() / 4);
             }
@@ -208,11 +208,11 @@ mod tests {
 
     #[tokio::test]
     async fn retries_are_separate_from_first_attempts() {
-        let (keepers, now, mut turn) = (Keepers::default(), Instant::now(), 0);
+        let (keepers, now, mut round) = (Keepers::default(), Instant::now(), 0);
         let (_slow, schedule) = register(&keepers, 1, now);
-        assert_eq!(schedule.take_due(now + TTL / 3, &mut turn), [vec![(TTL, 1)], vec![]]);
+        assert_eq!(schedule.take_due(now + TTL / 3, &mut round), [vec![(TTL, 1)], vec![]]);
         let _fresh = register(&keepers, 2, now);
-        assert_eq!(schedule.take_due(now + TTL, &mut turn), [vec![(TTL, 2)], vec![(TTL, 1)]]);
+        assert_eq!(schedule.take_due(now + TTL, &mut round), [vec![(TTL, 2)], vec![(TTL, 1)]]);
     }
 
     #[tokio::test]

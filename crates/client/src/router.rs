@@ -1,6 +1,6 @@
 //! Request routing, based on the cached cluster map, known leaders and connection health.
 
-mod detour;
+mod forward;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -116,14 +116,14 @@ impl RoutingTable {
 
     /// Returns the nodes in the client's locality that hold `shard`, or all of them without one.
     /// The nearest come first, and equally near ones take turns.
-    fn near_nodes(&self, shard: Option<usize>, turn: usize) -> Vec<u64> {
+    fn near_nodes(&self, shard: Option<usize>, cursor: usize) -> Vec<u64> {
         let holds = |node: &u64| {
             shard.is_none_or(|p| self.shard(p).replicas.iter().any(|r| r.node_id == *node))
         };
         let mut near: Vec<u64> = self.proximity.keys().copied().filter(holds).collect();
         near.sort_by_key(|node| Reverse(self.proximity[node]));
         for tier in near.chunk_by_mut(|a, b| self.proximity[a] == self.proximity[b]) {
-            tier.rotate_left(turn % tier.len());
+            tier.rotate_left(cursor % tier.len());
         }
         near
     }
@@ -185,15 +185,15 @@ pub(crate) struct Router {
     seeds: Vec<Arc<Seed>>,
     locality: Vec<(String, String)>,
     /// A round-robin counter for requests that several nodes can serve.
-    turn: AtomicUsize,
+    cursor: AtomicUsize,
     /// Whether a request has given up waiting for an advertised address.
     has_slow_addresses: AtomicBool,
 }
 
 impl Router {
     pub fn new(seeds: Vec<Arc<Seed>>, locality: Vec<(String, String)>) -> Router {
-        let (table, turn, has_slow_addresses) = Default::default();
-        Router { table, seeds, locality, turn, has_slow_addresses }
+        let (table, cursor, has_slow_addresses) = Default::default();
+        Router { table, seeds, locality, cursor, has_slow_addresses }
     }
 
     /// Returns whether nothing listened at any seed when it was last tried.
@@ -242,11 +242,11 @@ impl Router {
         route: Route,
         tried: &[Arc<Connection>],
     ) -> Option<Arc<Connection>> {
-        let turn = match route {
+        let cursor = match route {
             Route::Node(id) => return table.nodes.get(&id).filter(|_| tried.is_empty()).cloned(),
             Route::Leader | Route::Sticky => 0,
             Route::Replica | Route::Any | Route::KeyspaceLevel => {
-                self.turn.fetch_add(1, Ordering::Relaxed)
+                self.cursor.fetch_add(1, Ordering::Relaxed)
             }
         };
         let of_shard = shard.filter(|_| route != Route::Any);
@@ -254,16 +254,16 @@ impl Router {
             .filter(|_| route == Route::Leader)
             .and_then(|p| table.nodes.get(&table.leader(p)));
         let near = match route {
-            Route::Replica if table.has_near_nodes() => table.near_nodes(shard, turn),
+            Route::Replica if table.has_near_nodes() => table.near_nodes(shard, cursor),
             _ => Vec::new(),
         };
         let preferred = leader.into_iter().chain(near.iter().filter_map(|id| table.nodes.get(id)));
         let replicas = of_shard.map_or(&[][..], |p| &table.shard(p).replicas);
         let replicas =
-            rotated(replicas.len(), turn).filter_map(|i| table.nodes.get(&replicas[i].node_id));
+            rotated(replicas.len(), cursor).filter_map(|i| table.nodes.get(&replicas[i].node_id));
         let all = table.nodes.len();
         let others = table.nodes.values();
-        let others = others.clone().skip(turn % all.max(1)).chain(others).take(all);
+        let others = others.clone().skip(cursor % all.max(1)).chain(others).take(all);
 
         let mut last_resort = None;
         let mut is_good = |connection: &Arc<Connection>| {
@@ -279,9 +279,9 @@ impl Router {
         if let Some(node) = preferred.chain(replicas).chain(others).find(|c| is_good(c)) {
             return Some(Arc::clone(node));
         }
-        for seed in rotated(self.seeds.len(), turn).map(|i| &self.seeds[i]) {
+        for seed in rotated(self.seeds.len(), cursor).map(|i| &self.seeds[i]) {
             let resolved = seed.resolved();
-            let addresses = || rotated(resolved.len(), turn).map(|i| &resolved[i]);
+            let addresses = || rotated(resolved.len(), cursor).map(|i| &resolved[i]);
             // A call that has one attempt must not spend it on an address that never responded.
             let proven = addresses().filter(|address| address.has_served_map());
             if let Some(found) = proven.chain([&seed.given]).chain(addresses()).find(|c| is_good(c))
@@ -334,8 +334,8 @@ impl Router {
     }
 }
 
-fn rotated(len: usize, turn: usize) -> impl Iterator<Item = usize> {
-    (0..len).map(move |i| (i + turn) % len)
+fn rotated(len: usize, cursor: usize) -> impl Iterator<Item = usize> {
+    (0..len).map(move |i| (i + cursor) % len)
 }
 
 /// Returns whether `map` should replace `known`. A grant changes which keyspaces a partial map

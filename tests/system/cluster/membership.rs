@@ -290,7 +290,7 @@ async fn what_the_cluster_could_not_bear_is_refused_in_a_sentence() {
 
     let new = cluster.add_node();
     is_turned_away(&mut cluster, new, &["--cluster-name", "other"], "is named quorate");
-    is_turned_away(&mut cluster, new, &["--feature-level", "2"], "feature level 2");
+    is_turned_away(&mut cluster, new, &["--feature-level", "2"], "format level 2");
     cluster.start_node_with(new, &["--advertise", "127.0.0.1:9"]);
     will_log(&cluster, new, "cannot reach this node at 127.0.0.1:9");
     cluster.kill(new);

@@ -150,7 +150,7 @@ impl Inbound for Deaf {
         1 << 40
     }
     fn rolled_back(&self, _: &str) {}
-    fn deliver(&self, _: NodeId, _: Lane, _: Vec<Envelope>) {}
+    fn deliver(&self, _: NodeId, _: LinkKind, _: Vec<Envelope>) {}
     fn bulk_backpressure(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }
@@ -172,8 +172,8 @@ impl SnapshotSource for Deaf {
     }
 }
 
-impl WatermarkStore for Deaf {
-    fn save(&self, _: &WatermarkMap) {}
+impl PeerMarkStore for Deaf {
+    fn save(&self, _: &PeerMarkMap) {}
 }
 
 /// Who has taken over node 3 has the secret too.
@@ -203,7 +203,7 @@ async fn the_secret_and_the_certificate_of_one_node_do_not_speak_for_another() {
         credentials: key,
     };
     let peers = BTreeMap::from([(NodeId(1), PeerTarget { address, incarnation: incarnation(0) })]);
-    let memory = StoredWatermarks { watermarks: WatermarkMap::new(), store: Arc::new(Deaf) };
+    let memory = StoredPeerMarks { peer_marks: PeerMarkMap::new(), store: Arc::new(Deaf) };
     let config = TransportConfig::new("127.0.0.1:9", "127.0.0.1:9");
     let impostor =
         Transport::start(config, local, &peers, memory, Arc::new(Deaf)).expect("it runs");

@@ -26,14 +26,14 @@ const PASS_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) async fn run(client: Client, schedule: Arc<Schedule>) {
     let mut rotation = Rotation::default();
     let mut next_node = || rotation.next(&client.inner.router, Route::Replica, |_| None);
-    let (mut node, mut turn) = (next_node(), 0);
+    let (mut node, mut round) = (next_node(), 0);
     let mut requests = JoinSet::new();
     loop {
         wait_until_due(&schedule).await;
         while requests.try_join_next().is_some() {}
-        let last_turn = turn;
-        let mut due = schedule.take_due(Instant::now(), &mut turn);
-        if turn != last_turn {
+        let last_round = round;
+        let mut due = schedule.take_due(Instant::now(), &mut round);
+        if round != last_round {
             node = next_node();
         }
         let Ok(node) = &node else { continue };

@@ -34,8 +34,8 @@ impl Default for LoginQueue {
 }
 
 impl LoginQueue {
-    /// Waits for the caller's turn, which lasts as long as the guard. `None` if its queue is full.
-    pub async fn turn(
+    /// Locks the state of the caller's queue, in order of arrival. `None` if its queue is full.
+    pub async fn lock(
         &self,
         address: Option<IpAddr>,
     ) -> Option<MappedMutexGuard<'_, LoginThrottle>> {

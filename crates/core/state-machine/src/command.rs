@@ -346,7 +346,7 @@ pub(crate) fn decode(index: u64, payload: Bytes) -> Result<Command, ApplyError> 
     }
     let (level, known) = (command.feature_level, feature_level());
     if level == 0 || level > known {
-        let detail = format!("its feature level is {level}, expected 1 to {known}");
+        let detail = format!("its format level is {level}, expected 1 to {known}");
         return Err(ApplyError::unknown(index, detail));
     }
     Ok(command)

@@ -249,7 +249,7 @@ impl StateMachine {
         check_level(&action, level, position.index)?;
         let principal = PrincipalTag::try_from(&command.principal[..]).ok();
         if !command.principal.is_empty() && (level < AUTH_LEVEL || principal.is_none()) {
-            let detail = format!("its principal is invalid at feature level {level}");
+            let detail = format!("its principal is invalid at format level {level}");
             return Err(Rejection::Malformed { detail }.into());
         }
         let (ownership, state) = match &mut self.group {
@@ -326,7 +326,7 @@ fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError
     if is_supported {
         return Ok(());
     }
-    Err(ApplyError::unknown(index, format!("its feature level does not support {what}")))
+    Err(ApplyError::unknown(index, format!("its format level does not support {what}")))
 }
 
 /// Applies a write to the keys of the meta group.

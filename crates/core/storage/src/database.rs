@@ -60,7 +60,7 @@ pub use self::tree::{SLED_KEY_BYTES_MAX, SLED_VALUE_BYTES_MAX, Tree, TreeRange, 
 use self::call::{caught, failure, is_disk_error, retrying};
 use self::capacity::StoredCapacity;
 use self::files::Files;
-use self::loss::SyncWatermark;
+use self::loss::SyncMark;
 use self::open::{find_blob, prepare_dir};
 use self::sync::GroupCommit;
 use self::tree_list::{SPACER_TREE, TreeList};
@@ -144,7 +144,7 @@ struct Inner {
     poisoned: OnceLock<Arc<str>>,
     syncs: Arc<SyncMonitor>,
     group_commit: GroupCommit,
-    watermark: SyncWatermark,
+    sync_mark: SyncMark,
     tree_list: TreeList,
     /// Total writes since opening. Each may leave a page fragment in some segment.
     writes: AtomicU64,
@@ -181,7 +181,7 @@ impl Database {
         let syncs = Arc::new(SyncMonitor::new(Arc::clone(&options.before_sync)));
         let must_rebuild = !make_durable_if_readable(dir, &syncs)? || options.rebuild;
         let db = salvage::open(dir, &options, &syncs, must_rebuild)?;
-        let watermark = SyncWatermark::open(&db, dir, &syncs)?;
+        let sync_mark = SyncMark::open(&db, dir, &syncs)?;
         let file = File::options()
             .read(true)
             .write(true)
@@ -208,7 +208,7 @@ impl Database {
             poisoned: OnceLock::new(),
             syncs,
             group_commit: GroupCommit::default(),
-            watermark,
+            sync_mark,
             tree_list: TreeList::default(),
             writes: AtomicU64::new(0),
             collected: AtomicU64::new(0),

@@ -53,13 +53,13 @@ mod io_fault;
 pub mod journal;
 pub mod keys;
 mod log;
+mod log_mark;
 mod node_records;
 mod pieces;
 mod space;
 mod state;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod watermark;
 
 pub use database::{
     DataLoss, Database, DatabaseOptions, FatalHook, SEGMENT_BYTES, SLED_KEY_BYTES_MAX,
@@ -91,6 +91,6 @@ pub use state::{OwnedValue, Patch, Piece};
 /// [`ShardHeader::format`].
 #[must_use]
 pub fn formats() -> Vec<(&'static str, u8)> {
-    let of_files = [("mark", watermark::FORMAT), ("node_record", node_records::FORMAT)];
+    let of_files = [("mark", log_mark::FORMAT), ("node_record", node_records::FORMAT)];
     [of_files, log::FORMATS, state::FORMATS].concat()
 }

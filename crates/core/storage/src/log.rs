@@ -64,7 +64,7 @@ use self::store::LogStore;
 use self::tree_store::TreeStore;
 use crate::database::Database;
 use crate::error::{Result, StorageError};
-use crate::watermark::{LogWatermark, Marked};
+use crate::log_mark::{LogMark, Marked};
 
 /// The formats of the log's files and records.
 pub(crate) const FORMATS: [(&str, u8); 2] =
@@ -190,7 +190,7 @@ pub struct RecordLog {
     tuning: LogTuning,
     in_database: bool,
     store: Box<dyn LogStore>,
-    watermark: LogWatermark,
+    log_mark: LogMark,
     liveness: LiveBytesIndex,
     builder: RecordBuilder,
     /// Checksum of the last record.
@@ -250,8 +250,8 @@ impl RecordLog {
         dir: &Path,
     ) -> Result<(Self, BTreeMap<ReplicaKey, RecoveredGroup>)> {
         let mut store = backend.open(tuning, database, dir)?;
-        let watermark = LogWatermark::open(dir, database.sync_monitor().clone())?;
-        if let Some(recorded) = watermark.as_ref().map(LogWatermark::backend)
+        let log_mark = LogMark::open(dir, database.sync_monitor().clone())?;
+        if let Some(recorded) = log_mark.as_ref().map(LogMark::backend)
             && recorded != backend.number()
         {
             return Err(StorageError::WrongBackend {
@@ -260,18 +260,18 @@ impl RecordLog {
                 asked: backend.name(),
             });
         }
-        let marked = watermark.as_ref().map_or_else(Marked::default, |it| it.marked(database));
+        let marked = log_mark.as_ref().map_or_else(Marked::default, |it| it.marked(database));
         let RecoveredLog { mut liveness, groups, last_crc, found } = recover(&mut *store, marked)?;
-        let mut watermark = match watermark {
-            Some(watermark) => watermark.into_durable(dir)?,
+        let mut log_mark = match log_mark {
+            Some(log_mark) => log_mark.into_durable(dir)?,
             // The mark is created before the first record is written.
             None if found => {
                 let what = format!("{} holds a log but no file MARK", dir.shown());
                 return Err(StorageError::damaged(what));
             }
-            None => LogWatermark::create(dir, backend.number(), database.sync_monitor().clone())?,
+            None => LogMark::create(dir, backend.number(), database.sync_monitor().clone())?,
         };
-        watermark.set_recovered(liveness.next() - 1).map_err(|error| database.fail(error))?;
+        log_mark.set_recovered(liveness.next() - 1).map_err(|error| database.fail(error))?;
         let (durable_head, durable_bytes) = (liveness.head(), liveness.bytes());
         liveness.advance_head();
         let log = Self {
@@ -280,7 +280,7 @@ impl RecordLog {
             tuning,
             in_database: backend == LogBackend::Sled,
             store,
-            watermark,
+            log_mark,
             liveness,
             builder: RecordBuilder::default(),
             last_crc,
@@ -318,7 +318,7 @@ impl RecordLog {
             self.liveness.add_section(key, &change, *bytes);
         }
         let last = self.liveness.next() - 1;
-        self.watermark.refresh(last).map_err(|error| self.database.fail(error))
+        self.log_mark.refresh(last).map_err(|error| self.database.fail(error))
     }
 
     /// Marks the entries up to `through` as dead. They may reappear after a restart.
@@ -366,7 +366,7 @@ impl RecordLog {
             owed = if moved == 0 { 0 } else { owed.saturating_sub(moved) };
         }
         let last = self.liveness.next() - 1;
-        self.watermark.refresh(last).map_err(|error| self.database.fail(error))
+        self.log_mark.refresh(last).map_err(|error| self.database.fail(error))
     }
 
     /// Returns the bytes of all records from the head on.

@@ -14,7 +14,7 @@ use super::fence::{FenceDecision, INACTIVITY_TIMEOUT, PeerRejection, ProcessFenc
 use super::hello::PeerHello;
 use super::liveness::{LivenessReport, PastInstant, PeerProcess};
 use super::peer::Peer;
-use super::watermarks::{PeerWatermark, PeerWatermarks, StartId};
+use super::peer_marks::{PeerMark, PeerMarks, StartId};
 
 /// How long a new process waits for its predecessor's connections to close. Those of a killed
 /// process close immediately, but a busy machine may notice the new process first.
@@ -23,7 +23,7 @@ const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A guard for one connection of the accepted process. It keeps other processes out.
 pub(super) struct ConnectionGuard {
     peer: Arc<Peer>,
-    watermarks: Arc<PeerWatermarks>,
+    peer_marks: Arc<PeerMarks>,
     incarnation: Incarnation,
     start: StartId,
 }
@@ -31,7 +31,7 @@ pub(super) struct ConnectionGuard {
 impl ConnectionGuard {
     /// Records the durable log position that the process reported on this connection.
     pub fn record_sequence(&self, log_sequence: u64) {
-        self.watermarks.record_sequence(self.incarnation, self.start, log_sequence);
+        self.peer_marks.record_sequence(self.incarnation, self.start, log_sequence);
     }
 
     /// Returns the rejection if the process has been evicted.
@@ -62,8 +62,8 @@ impl Drop for ConnectionGuard {
         self.peer.fence.send_modify(|fence| last = fence.connection_closed());
         if last {
             self.peer.announce.notify_one();
-            // Persist the watermark before the peer's directory can be replaced.
-            self.watermarks.save_soon();
+            // Persist the mark before the peer's directory can be replaced.
+            self.peer_marks.save_soon();
         }
     }
 }
@@ -78,7 +78,7 @@ impl Peer {
         self: &Arc<Self>,
         hello: &PeerHello,
         at_known_address: bool,
-        watermarks: &Arc<PeerWatermarks>,
+        peer_marks: &Arc<PeerMarks>,
     ) -> Result<ConnectionGuard, PeerRejection> {
         let deadline = tokio::time::Instant::now() + TAKEOVER_TIMEOUT;
         // The uptime keeps growing during the wait.
@@ -89,7 +89,7 @@ impl Peer {
             let (mut decision, mut first) = (FenceDecision::Accepted, false);
             self.fence.send_if_modified(|fence| {
                 let now = Instant::now();
-                decision = fence.decide(hello, at_known_address, watermarks, running.age(now), now);
+                decision = fence.decide(hello, at_known_address, peer_marks, running.age(now), now);
                 first = fence.connections == 1;
                 matches!(decision, FenceDecision::Accepted)
             });
@@ -100,10 +100,10 @@ impl Peer {
                     }
                     break;
                 }
-                FenceDecision::RolledBack(watermark) => {
+                FenceDecision::RolledBack(peer_mark) => {
                     // The rejection must survive a restart of this node.
-                    watermarks.all_saved().await;
-                    return Err(rollback_rejection(hello, &watermark));
+                    peer_marks.all_saved().await;
+                    return Err(rollback_rejection(hello, &peer_mark));
                 }
                 FenceDecision::NeedsProbe(other) => {
                     self.probe_now.notify_one();
@@ -133,11 +133,11 @@ impl Peer {
         }
         let connection = ConnectionGuard {
             peer: Arc::clone(self),
-            watermarks: Arc::clone(watermarks),
+            peer_marks: Arc::clone(peer_marks),
             incarnation: hello.incarnation,
             start: hello.start,
         };
-        if watermarks.processes_saved().await {
+        if peer_marks.processes_saved().await {
             Ok(connection)
         } else {
             Err(PeerRejection::from("this node is shutting down".to_owned()))
@@ -234,7 +234,7 @@ fn needs_probe_rejection(hello: &PeerHello, other: &PeerProcess) -> PeerRejectio
     }
 }
 
-fn rollback_rejection(hello: &PeerHello, watermark: &PeerWatermark) -> PeerRejection {
+fn rollback_rejection(hello: &PeerHello, peer_mark: &PeerMark) -> PeerRejection {
     let node = hello.node.0;
     PeerRejection {
         reason: wire::RefusalReason::WentBack,
@@ -245,9 +245,9 @@ fn rollback_rejection(hello: &PeerHello, watermark: &PeerWatermark) -> PeerRejec
              votes and acknowledgements, so it is fenced. Stop it. If its newest directory still \
              exists, restore that and start it; otherwise run `kvctl node replace {node}` and \
              start it with an empty one: the other nodes have its data and serve its shards",
-            watermark.boot_counter,
-            watermark.log_sequence,
-            watermark.start,
+            peer_mark.boot_counter,
+            peer_mark.log_sequence,
+            peer_mark.start,
             hello.boot_counter,
             hello.log_sequence,
             hello.start,

@@ -14,8 +14,8 @@ use super::TransportState;
 use super::liveness::{LivenessReport, PastInstant, PeerProcess, REPORT_LIFETIME};
 use super::pace::Pace;
 use super::peer::Peer;
+use super::peer_marks::{PeerMark, StartId};
 use super::roster::{Roster, RosterDecoder, RosterEncoder};
-use super::watermarks::{PeerWatermark, StartId};
 
 /// How often the durable log position is checked for changes.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(250);
@@ -91,14 +91,14 @@ impl TransportState {
         }
         let process = peer.fence.borrow().connected()?.clone();
         let accepted = process.age(now)?;
-        let watermark =
-            self.watermarks.get(process.incarnation).filter(|s| s.start == process.start)?;
+        let peer_mark =
+            self.peer_marks.get(process.incarnation).filter(|s| s.start == process.start)?;
         Some(wire::LiveProcess {
             node_id: peer.node.0,
             incarnation: process.incarnation.to_bytes().to_vec().into(),
             start_id: process.start.0,
-            boot_counter: watermark.boot_counter,
-            log_sequence: watermark.log_sequence,
+            boot_counter: peer_mark.boot_counter,
+            log_sequence: peer_mark.log_sequence,
             taken_ms: accepted.as_millis() as u64,
             peer_address: process.address,
         })
@@ -146,7 +146,7 @@ fn report(
         received_at,
         lifetime,
         process: PeerProcess { incarnation, start, address, accepted },
-        watermark: PeerWatermark {
+        peer_mark: PeerMark {
             boot_counter: live.boot_counter,
             start,
             log_sequence: live.log_sequence,

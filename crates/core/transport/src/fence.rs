@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use super::hello::PeerHello;
 use super::liveness::{LivenessReport, LivenessReports, PastInstant, PeerProcess};
-use super::watermarks::{PeerWatermark, PeerWatermarks, StartId};
+use super::peer_marks::{PeerMark, PeerMarks, StartId};
 
 /// A process is considered unresponsive after this long without activity. HTTP/2 pings take as long
 /// to detect a half-open connection.
@@ -48,8 +48,8 @@ pub(super) struct ProcessFence {
     pub(super) last: Option<PeerProcess>,
     /// Its connections, in both directions.
     pub(super) connections: usize,
-    /// The watermark before `last` was accepted.
-    previous: Option<PeerWatermark>,
+    /// The mark before `last` was accepted.
+    previous: Option<PeerMark>,
     /// Whether a probe has found that `last` no longer responds.
     gone: bool,
     /// The other nodes' reports about this peer.
@@ -67,18 +67,18 @@ pub(super) enum FenceDecision {
     DuplicateElsewhere(PeerProcess, NodeId),
     /// Another process was accepted earlier, and its address must be probed first.
     NeedsProbe(PeerProcess),
-    /// The process is behind this watermark.
-    RolledBack(PeerWatermark),
+    /// The process is behind this mark.
+    RolledBack(PeerMark),
 }
 
 impl ProcessFence {
-    /// Creates the initial state from the stored watermark.
+    /// Creates the initial state from the stored mark.
     pub fn new(
         incarnation: Incarnation,
         address: &str,
-        watermarks: &PeerWatermarks,
+        peer_marks: &PeerMarks,
     ) -> watch::Sender<Self> {
-        let previous = watermarks.get(incarnation);
+        let previous = peer_marks.get(incarnation);
         let last = previous.map(|stored| PeerProcess {
             incarnation,
             start: stored.start,
@@ -95,11 +95,11 @@ impl ProcessFence {
         &mut self,
         hello: &PeerHello,
         at_known_address: bool,
-        watermarks: &PeerWatermarks,
+        peer_marks: &PeerMarks,
         uptime: Duration,
         now: Instant,
     ) -> FenceDecision {
-        let watermark = PeerWatermark {
+        let peer_mark = PeerMark {
             boot_counter: hello.boot_counter,
             start: hello.start,
             log_sequence: hello.log_sequence,
@@ -110,9 +110,9 @@ impl ProcessFence {
             Some(last) if last.start == hello.start => (Some(last), None),
             other => (None, other),
         };
-        let stored = watermarks.get(hello.incarnation);
+        let stored = peer_marks.get(hello.incarnation);
         if let Some(stored) = stored
-            && is_rolled_back(&stored, &watermark)
+            && is_rolled_back(&stored, &peer_mark)
         {
             // A process that was running before `last` was accepted is not a later restore.
             let last = other.filter(|last| {
@@ -120,7 +120,7 @@ impl ProcessFence {
             });
             return match last {
                 Some(last) => {
-                    self.decide_original(hello, watermark, last, at_known_address, watermarks, now)
+                    self.decide_original(hello, peer_mark, last, at_known_address, peer_marks, now)
                 }
                 None => FenceDecision::RolledBack(stored),
             };
@@ -130,7 +130,7 @@ impl ProcessFence {
         // Ignore reports of a process that this node would itself reject.
         let known = if same.is_some() { self.previous } else { stored };
         let counts = |report: &LivenessReport| {
-            known.is_none_or(|known| !is_rolled_back(&known, &report.watermark))
+            known.is_none_or(|known| !is_rolled_back(&known, &report.peer_mark))
         };
         if self.connections == 0
             && let Some(report) =
@@ -152,7 +152,7 @@ impl ProcessFence {
         if same.is_none() {
             self.previous = stored;
         }
-        watermarks.record_accepted(hello.incarnation, watermark);
+        peer_marks.record_accepted(hello.incarnation, peer_mark);
         self.accept(hello, PastInstant::ago(age, now))
     }
 
@@ -160,24 +160,24 @@ impl ProcessFence {
     /// so that one of them is a clone. The process is accepted as the original only if:
     ///
     /// - another peer accepted it before this node accepted `last`,
-    /// - it is not behind the watermark from before `last`, and
+    /// - it is not behind the mark from before `last`, and
     /// - it responds at the address that this node dials.
     ///
-    /// Only then is the watermark replaced, because a report or an incoming Hello may be delayed
+    /// Only then is the mark replaced, because a report or an incoming Hello may be delayed
     /// and does not prove that the process is alive.
     fn decide_original(
         &mut self,
         hello: &PeerHello,
-        watermark: PeerWatermark,
+        peer_mark: PeerMark,
         last: PeerProcess,
         at_known_address: bool,
-        watermarks: &PeerWatermarks,
+        peer_marks: &PeerMarks,
         now: Instant,
     ) -> FenceDecision {
         let counts = |report: &LivenessReport| {
             report.process.start == hello.start
-                && self.may_displace(&report.watermark)
-                && self.may_displace(&watermark)
+                && self.may_displace(&report.peer_mark)
+                && self.may_displace(&peer_mark)
         };
         let age = last.age(now).unwrap_or_default();
         let report = self.reports.find_conflict(last.incarnation, last.start, age, now, counts);
@@ -191,12 +191,12 @@ impl ProcessFence {
             return FenceDecision::NeedsProbe(last);
         }
         let previous = self.previous.unwrap_or_default();
-        let original = PeerWatermark {
-            boot_counter: watermark.boot_counter.max(previous.boot_counter),
-            start: watermark.start,
-            log_sequence: watermark.log_sequence.max(previous.log_sequence),
+        let original = PeerMark {
+            boot_counter: peer_mark.boot_counter.max(previous.boot_counter),
+            start: peer_mark.start,
+            log_sequence: peer_mark.log_sequence.max(previous.log_sequence),
         };
-        watermarks.overwrite(hello.incarnation, original);
+        peer_marks.overwrite(hello.incarnation, original);
         self.accept(hello, accepted)
     }
 
@@ -213,13 +213,13 @@ impl ProcessFence {
     }
 
     /// Returns whether a process at this position may displace `last`. One that is behind the
-    /// earlier watermark is itself an old copy.
-    fn may_displace(&self, watermark: &PeerWatermark) -> bool {
-        self.previous.is_none_or(|previous| !is_rolled_back(&previous, watermark))
+    /// earlier mark is itself an old copy.
+    fn may_displace(&self, peer_mark: &PeerMark) -> bool {
+        self.previous.is_none_or(|previous| !is_rolled_back(&previous, peer_mark))
     }
 
     /// Stores another peer's latest report. A report of an earlier process evicts the connected
-    /// one, but leaves the watermark unchanged. Returns whether waiting processes should be woken.
+    /// one, but leaves the mark unchanged. Returns whether waiting processes should be woken.
     pub(super) fn record_report(
         &mut self,
         by: NodeId,
@@ -233,7 +233,7 @@ impl ProcessFence {
             last.incarnation == process.incarnation
                 && last.start != process.start
                 && last.age(now).is_some_and(|age| !is_late(age) && process.age(now) > Some(age))
-                && self.may_displace(&report.watermark)
+                && self.may_displace(&report.peer_mark)
         });
         let eviction = eviction.map(|(last, report)| (last.clone(), report.clone()));
         let evicts = eviction.is_some();
@@ -272,12 +272,12 @@ impl ProcessFence {
     }
 }
 
-/// Returns whether a process is behind the watermark of another. A process is never compared with
+/// Returns whether a process is behind the mark of another. A process is never compared with
 /// itself, because its reports on different connections may be reordered.
-fn is_rolled_back(stored: &PeerWatermark, watermark: &PeerWatermark) -> bool {
-    stored.start != watermark.start
-        && (watermark.boot_counter <= stored.boot_counter
-            || watermark.log_sequence < stored.log_sequence)
+fn is_rolled_back(stored: &PeerMark, peer_mark: &PeerMark) -> bool {
+    stored.start != peer_mark.start
+        && (peer_mark.boot_counter <= stored.boot_counter
+            || peer_mark.log_sequence < stored.log_sequence)
 }
 
 #[cfg(test)]

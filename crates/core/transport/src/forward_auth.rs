@@ -16,7 +16,7 @@ use quorate_raft::NodeId;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 use super::peer_auth::{PeerCredentials, invalid_proof_error};
-use super::watermarks::StartId;
+use super::peer_marks::StartId;
 
 /// The header that carries the proof. Its space-separated parts are the sender's node id, the
 /// receiver's start id in hex, and the MAC in hex.

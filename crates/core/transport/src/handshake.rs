@@ -204,7 +204,7 @@ impl HandshakeServer {
         // `check_hello` has already rejected unknown nodes.
         let unknown = || format!("node {} is not known here", hello.from_node);
         let peer = peer.ok_or_else(unknown)?;
-        let connection = peer.admit(&theirs, false, &shared.watermarks).await?;
+        let connection = peer.admit(&theirs, false, &shared.peer_marks).await?;
         Ok((peer, theirs, connection))
     }
 }

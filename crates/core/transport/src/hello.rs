@@ -5,7 +5,7 @@ use quorate_proto::raft::v1 as wire;
 use quorate_proto::version::{VERSION, build};
 use quorate_raft::NodeId;
 
-use super::watermarks::StartId;
+use super::peer_marks::StartId;
 use super::{LinkKind, PeerTarget, TransportState, peer_auth};
 
 use std::collections::BTreeMap;
@@ -161,7 +161,7 @@ impl TransportState {
         let (level, least) = (hello.feature_version, self.cluster_version.load(Ordering::Relaxed));
         if level < least {
             return Err(format!(
-                "node {peer} runs an older binary, of feature level {level}, but the cluster has \
+                "node {peer} runs an older binary, of format level {level}, but the cluster has \
                  version {least}; start node {peer} with the same binary as the other nodes"
             ));
         }

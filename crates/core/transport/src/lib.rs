@@ -23,7 +23,7 @@
 //! slowly. Forwarded requests are authenticated separately (`forward_auth`).
 //!
 //! **Fencing.** Only one process is accepted per peer (`fence`), and none whose data directory was
-//! rolled back (`watermarks`). Nodes tell each other which processes they are connected to, so that
+//! rolled back (`peer_marks`). Nodes tell each other which processes they are connected to, so that
 //! a clone is also rejected during a partition (`liveness`). A node learns from its peers' answers
 //! whether it is still accepted itself (`answer`).
 //!
@@ -53,12 +53,12 @@ mod outbox;
 mod pace;
 mod peer;
 mod peer_auth;
+mod peer_marks;
 mod roster;
 mod service;
 mod snapshot;
 #[cfg(test)]
 mod tests;
-mod watermarks;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering};
@@ -86,19 +86,19 @@ pub use hello::{PeerHello, WIRE_VERSION_MAX, WIRE_VERSION_MIN};
 pub use inbound::Inbound;
 pub use peer::Answer;
 pub use peer_auth::PeerCredentials;
+pub use peer_marks::{
+    PeerMark, PeerMarkMap, PeerMarkStore, SAVE_INTERVAL, StartId, StoredPeerMarks,
+};
 pub use service::PeerService;
 pub use snapshot::{
     CHUNK_BYTES_MAX, CopyPace, SnapshotError, SnapshotHeader, SnapshotPermit, SnapshotSink,
     SnapshotSource,
 };
-pub use watermarks::{
-    PeerWatermark, SAVE_INTERVAL, StartId, StoredWatermarks, WatermarkMap, WatermarkStore,
-};
 
 use pace::Pace;
 use peer::Peer;
+use peer_marks::PeerMarks;
 use roster::Roster;
-use watermarks::PeerWatermarks;
 
 /// The largest message that is decoded, in bytes. It also limits one entry plus its framing.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -182,14 +182,14 @@ struct TransportState {
     cluster_version: AtomicU32,
     /// The [`Departure`] of this node.
     departure: AtomicI32,
-    watermarks: Arc<PeerWatermarks>,
+    peer_marks: Arc<PeerMarks>,
     /// Notified when the list of live processes changes.
     announce: Arc<Notify>,
     /// Notified when an [`Answer`] changes.
     answered: watch::Sender<()>,
     /// The latest list of live processes.
     roster: Mutex<Option<Arc<Roster>>>,
-    /// The turns to dial a control link.
+    /// The permits to dial a control link.
     dials: Semaphore,
     /// Why this node is fenced, if it is.
     fenced: OnceLock<String>,
@@ -218,7 +218,7 @@ impl TransportState {
 
 impl Drop for TransportState {
     fn drop(&mut self) {
-        self.watermarks.begin_close();
+        self.peer_marks.begin_close();
     }
 }
 
@@ -247,7 +247,7 @@ impl Transport {
         config: TransportConfig,
         local: LocalNode,
         peers: &PeerTargets,
-        stored: StoredWatermarks,
+        stored: StoredPeerMarks,
         inbound: Arc<dyn Inbound>,
     ) -> Result<Self, String> {
         let cluster_version = config.cluster_version.into();
@@ -262,7 +262,7 @@ impl Transport {
             map_epoch: AtomicU64::new(0),
             cluster_version,
             departure: AtomicI32::default(),
-            watermarks: PeerWatermarks::start(stored)?,
+            peer_marks: PeerMarks::start(stored)?,
             announce: Arc::default(),
             answered: watch::Sender::default(),
             roster: Mutex::default(),
@@ -436,10 +436,10 @@ impl Transport {
         self.shared.peers.load().values().map(|peer| peer.view()).collect()
     }
 
-    /// Persists the peers' watermarks for the last time, blocking on the disk. No connection is
+    /// Persists the peers' marks for the last time, blocking on the disk. No connection is
     /// accepted afterwards.
-    pub fn close_watermarks(&self) {
-        self.shared.watermarks.close();
+    pub fn close_marks(&self) {
+        self.shared.peer_marks.close();
     }
 
     /// Reports the final durable log position to the connected peers, waits up to a second for

@@ -18,8 +18,8 @@ use super::hello::HANDSHAKE_TIMEOUT;
 use super::outbox::{FrameStream, LaneQueue, Outbox};
 use super::peer::{LinkState, Peer};
 use super::peer_auth::{MISMATCH_LINGER, Transcript, UNTRUSTED_MESSAGE_CHARS_MAX};
+use super::peer_marks::StartId;
 use super::roster::RosterEncoder;
-use super::watermarks::StartId;
 use super::{Answer, LinkKind, PeerHello, PeerTarget, TransportState, dial, hello};
 
 /// The size limit of a response. The largest is a Hello.
@@ -35,8 +35,8 @@ const REFUSED_AFTER_BREAK: Duration = Duration::from_secs(1);
 /// How many control links are dialled at once. If all were, their handshakes would share the CPU
 /// and time out together.
 pub(super) const DIALS_MAX: usize = 8;
-/// A slower attempt continues but passes its turn on, so that silent peers cannot block others.
-const TURN_MAX: Duration = Duration::from_millis(500);
+/// A slower attempt continues but releases its permit, so that silent peers cannot block others.
+const PERMIT_TIME_MAX: Duration = Duration::from_millis(500);
 /// How long the bulk lane uses the control lane's connection before it dials its own again.
 const BORROW_MAX: Duration = Duration::from_secs(30);
 
@@ -113,17 +113,20 @@ impl<Q: LaneQueue> Link<Q> {
             // Elections wait for the news that a process has exited, and writes for the bulk lane.
             let is_urgent = !self.is_control()
                 || failed_at.is_some_and(|at| at.elapsed() <= REFUSED_AFTER_BREAK);
-            let turn = if is_urgent { None } else { self.shared.dials.acquire().await.ok() };
+            let permit = if is_urgent { None } else { self.shared.dials.acquire().await.ok() };
             let target = target_changes.borrow_and_update().clone();
-            let pass_turn = async {
-                let _ = timeout(self.shared.pace().stretch(TURN_MAX), self.established.notified())
-                    .await;
-                drop(turn);
+            let release_permit = async {
+                let _ = timeout(
+                    self.shared.pace().stretch(PERMIT_TIME_MAX),
+                    self.established.notified(),
+                )
+                .await;
+                drop(permit);
                 std::future::pending().await
             };
             let end = tokio::select! {
                 end = Box::pin(self.connection(&target)) => end,
-                never = pass_turn => never,
+                never = release_permit => never,
             };
             self.disconnect();
             self.shared.record_answer(&self.peer, Answer::Missing);
@@ -281,7 +284,7 @@ impl<Q: LaneQueue> Link<Q> {
             Err(message) => return LinkOutcome::Unverified(message.into()),
         };
         let connection =
-            match self.peer.admit(&hello, at_known_address, &self.shared.watermarks).await {
+            match self.peer.admit(&hello, at_known_address, &self.shared.peer_marks).await {
                 Ok(connection) => connection,
                 Err(PeerRejection { reason: wire::RefusalReason::Undecided, message }) => {
                     return unreachable(message);

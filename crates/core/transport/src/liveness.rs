@@ -17,7 +17,7 @@
 //! - The receiver restores the list, with ages from the sender's clock, and handles it like any
 //!   other. A repeat thus renews reports and evicts clones, and reports expire without one.
 //! - Only the log sequences are older. They serve to ignore the report of a process that is behind
-//!   another's watermark, and a true successor is not behind even in its Hello. Rollbacks are
+//!   another's mark, and a true successor is not behind even in its Hello. Rollbacks are
 //!   detected from a node's own Hello and frames, never from a list.
 //!
 //! # Large clusters
@@ -34,17 +34,17 @@
 //! report of an earlier process. It then evicts the clone, but not until [`REPORT_LIFETIME`] after
 //! accepting it: before that, the report could be about a predecessor that has exited.
 //!
-//! Reports close and reject connections, but never change watermarks. The original's watermark
+//! Reports close and reject connections, but never change marks. The original's mark
 //! replaces the clone's only if the original responds at the address that this node dials, is
-//! reported by another peer, and is not behind the watermark from before the clone. Reports of a
-//! process behind that watermark are ignored.
+//! reported by another peer, and is not behind the mark from before the clone. Reports of a
+//! process behind that mark are ignored.
 //!
 //! # Limitations
 //!
 //! - If no node is connected to the original, the clone is treated as a node that moved.
 //! - Two sides of a partition may each accept one of the processes and count its votes. What the
 //!   clone promised is forgotten once the partition heals.
-//! - A node that accepted the clone and then restarted has lost the earlier watermark. It ignores
+//! - A node that accepted the clone and then restarted has lost the earlier mark. It ignores
 //!   reports of the original and rejects it as rolled back, permanently if the original connects
 //!   before the clone does.
 //! - A node that accepted the clone again after the clone restarted ignores reports of the original
@@ -60,7 +60,7 @@ use std::time::{Duration, Instant};
 use quorate_proto::ids::Incarnation;
 use quorate_raft::NodeId;
 
-use super::watermarks::{PeerWatermark, StartId};
+use super::peer_marks::{PeerMark, StartId};
 
 /// How long a report is valid, and how recently a process must have been active to be reported,
 /// at the full pace.
@@ -111,8 +111,8 @@ pub(super) struct LivenessReport {
     /// [`REPORT_LIFETIME`] at the reporter's pace.
     pub lifetime: Duration,
     pub process: PeerProcess,
-    /// The reporter's watermark for the process.
-    pub watermark: PeerWatermark,
+    /// The reporter's mark for the process.
+    pub peer_mark: PeerMark,
 }
 
 /// The latest report from each other node about one peer.
@@ -176,13 +176,13 @@ mod tests {
         let (start, age) = (StartId(start), Duration::from_secs(age_s));
         let (address, accepted) = (String::new(), Some(PastInstant::ago(age, received_at)));
         let process = PeerProcess { incarnation: NODE, start, address, accepted };
-        let watermark = PeerWatermark { boot_counter: 1, start, log_sequence: 1 };
+        let peer_mark = PeerMark { boot_counter: 1, start, log_sequence: 1 };
         Some(LivenessReport {
             by: NodeId(by),
             received_at,
             lifetime: REPORT_LIFETIME,
             process,
-            watermark,
+            peer_mark,
         })
     }
 

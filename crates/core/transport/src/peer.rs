@@ -17,7 +17,7 @@ use super::fence::{INACTIVITY_TIMEOUT, ProcessFence};
 use super::forward_auth::{self, ForwardProof};
 use super::outbox::{FifoQueue, LatestQueue, Outbox};
 use super::pace::Pace;
-use super::watermarks::StartId;
+use super::peer_marks::StartId;
 use super::{LocalNode, PeerTarget, PeerView, TransportState};
 
 /// Another node.
@@ -97,7 +97,7 @@ pub(super) struct LinkState {
 impl Peer {
     pub fn new(node: NodeId, target: PeerTarget, shared: &TransportState) -> Self {
         let config = &shared.config;
-        let fence = ProcessFence::new(target.incarnation, &target.address, &shared.watermarks);
+        let fence = ProcessFence::new(target.incarnation, &target.address, &shared.peer_marks);
         Self {
             node,
             fence,

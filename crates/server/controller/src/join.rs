@@ -135,7 +135,7 @@ fn check_cluster(
     }
     if level < version {
         return Err(JoinError::Rejected(format!(
-            "this binary has feature level {level}, but the cluster has version {version}; \
+            "this binary has format level {level}, but the cluster has version {version}; \
              upgrade this node"
         )));
     }

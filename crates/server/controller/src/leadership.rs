@@ -128,8 +128,8 @@ async fn evict_for_fault(
         };
         let replicas = Vec::from_iter(voters(map.replicas_of(group.0)));
         let described = Vec::from_iter(replicas.iter().map(describe));
-        let turn = count + history.count(group);
-        if let Some(at) = successor::choose(&described, &faults, overrides_pins, turn) {
+        let cursor = count + history.count(group);
+        if let Some(at) = successor::choose(&described, &faults, overrides_pins, cursor) {
             let to = replicas[at].node_id;
             info!(shard = group.0, to, "leader: transferring, a link is cut or the disk is slow");
             history.record(group);
@@ -197,8 +197,8 @@ async fn evict_non_serving(
         let eligible =
             others.filter(|other| caught_up(&status, *other) && !ineligible.contains(other));
         let eligible: Vec<_> = eligible.collect();
-        let turn = history.count(group) % eligible.len().max(1);
-        if let Some(to) = eligible.get(turn) {
+        let cursor = history.count(group) % eligible.len().max(1);
+        if let Some(to) = eligible.get(cursor) {
             info!(shard = group.0, to = to.0, "leader: transferring, this replica does not serve");
             history.record(group);
             drop(engine.transfer(group, *to));
@@ -404,16 +404,16 @@ mod tests {
 
         let mut history = TransferHistory::default();
         // The second transfer goes to the peer that was not the target of the first.
-        for turn in 0..2 {
-            history.by_group.insert(GROUP, (Instant::now() - NON_SERVING_INTERVAL, turn));
-            while history.count(GROUP) == turn {
+        for cursor in 0..2 {
+            history.by_group.insert(GROUP, (Instant::now() - NON_SERVING_INTERVAL, cursor));
+            while history.count(GROUP) == cursor {
                 evict_non_serving(&node.engine, BTreeSet::new, &mut history).await;
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            let to = turn as u64 + 2;
+            let to = cursor as u64 + 2;
             node.wait_sent(|e| e.to.id.0 == to && matches!(e.message, Message::TimeoutNow { .. }));
             evict_non_serving(&node.engine, BTreeSet::new, &mut history).await;
-            assert_eq!(history.count(GROUP), turn + 1, "not again immediately");
+            assert_eq!(history.count(GROUP), cursor + 1, "not again immediately");
         }
         node.engine.stop();
     }

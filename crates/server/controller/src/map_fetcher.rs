@@ -103,7 +103,7 @@ impl MapFetcher {
     async fn follow_gossip(&self) {
         let node_ctx = &self.ctx.node_ctx;
         // Different nodes and attempts use different sources.
-        let mut turn = node_ctx.node.0 as usize;
+        let mut cursor = node_ctx.node.0 as usize;
         loop {
             let (mut sources, epoch) = (self.ctx.transport.peers(), node_ctx.map.epoch());
             sources.retain(|it| it.connected && node_ctx.members.map_epoch(it.node) > Some(epoch));
@@ -111,8 +111,8 @@ impl MapFetcher {
                 self.map_source.gossiped.notified().await;
                 continue;
             }
-            turn = turn.wrapping_add(1);
-            let source = &sources[turn % sources.len()];
+            cursor = cursor.wrapping_add(1);
+            let source = &sources[cursor % sources.len()];
             if let Ok(Some((_, map))) = timeout(RPC_TIMEOUT, self.fetch_from_peer(source)).await
                 && check_fetched(&map, &node_ctx.cluster_id).is_ok()
             {

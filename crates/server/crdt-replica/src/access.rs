@@ -85,15 +85,15 @@ async fn stage<T: Send + 'static>(
     schema: Schema,
     operation: impl Fn(&Writer, &mut Pinned<ShardRows>) -> Attempt<T> + Send + 'static,
 ) -> Result<T, AccessError> {
-    let turn = writer.write_turn.clone().lock_owned().await;
+    let lock = writer.write_lock.clone().lock_owned().await;
     let mode = writer.local_shard().ok_or(AccessError::NotOpen)?.mode();
     if mode != KeyspaceMode::Active {
         return Err(AccessError::Failed(wrong_mode(mode)));
     }
     check_room(writer).map_err(AccessError::Failed)?;
     run(writer, schema, &writer.host.node_ctx.read_threads, None, move |writer, rows| {
-        // The closure holds the turn and flushes, because it can outlive a cancelled request.
-        let _turn = &turn;
+        // The closure holds the lock and flushes, because it can outlive a cancelled request.
+        let _lock = &lock;
         operation(writer, rows).inspect(|_| writer.flush())
     })
     .await

@@ -61,7 +61,7 @@ impl Call for GetHeadsRequest {
             let is_applied =
                 || writer.local_shard().is_none_or(|it| it.watermark().index >= self.min_index);
             writer.wait_until(|replica| replica.phase() != Phase::Open || is_applied()).await;
-            drop(writer.write_turn.lock().await);
+            drop(writer.write_lock.lock().await);
         }
         let (heads, end) = writer.wait_for(|replica| replica.report(self.min_index)).await;
         writer.wait_synced(end).await;

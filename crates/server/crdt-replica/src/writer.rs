@@ -43,7 +43,7 @@ pub(crate) struct Writer {
     /// Whether only a prefix of the journal was recovered.
     pub is_damaged: bool,
     /// Held while an update reads rows, so that the next one waits without blocking its thread.
-    pub write_turn: Arc<tokio::sync::Mutex<()>>,
+    pub write_lock: Arc<tokio::sync::Mutex<()>>,
     /// The bytes counted in the budget.
     charged: Mutex<u64>,
     is_stopped: AtomicBool,
@@ -69,7 +69,7 @@ impl Writer {
             is_damaged: journal.is_damaged || updates.len() < count,
             replica: Replica::recover(identity, updates, host.now_ms()),
             host,
-            write_turn: Arc::default(),
+            write_lock: Arc::default(),
             charged: Mutex::new(0),
             is_stopped: AtomicBool::new(false),
             changes: Notify::new(),

@@ -7,7 +7,7 @@ pub mod auth_file;
 mod identity;
 mod membership;
 pub mod offline;
-pub mod peer_watermarks;
+pub mod peer_marks;
 pub mod secret;
 pub mod secret_policy;
 mod storage;

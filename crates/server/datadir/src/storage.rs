@@ -23,14 +23,14 @@ use quorate_storage::{
     Database, DatabaseOptions, DeltaBudget, FatalHook, LogBackend, NodeRecords, OrphanTree,
     RecordLog, RecoveredGroup, ReplicaKey, ShardStore, StorageError, ValueBackend, log_backend,
 };
-use quorate_transport::WatermarkMap;
+use quorate_transport::PeerMarkMap;
 use quorate_util::pinned::Shown;
 use tracing::{error, info};
 
 use crate::identity::{ClusterIdentity, Identity};
 use crate::membership::{RemovalReason, unsupported_version};
 use crate::secret_policy::secret_required;
-use crate::{peer_watermarks, superseded};
+use crate::{peer_marks, superseded};
 
 /// Name of the node record that holds the latest cluster map.
 pub const MAP_RECORD: &str = "map";
@@ -58,7 +58,7 @@ pub struct NodeStorage {
     /// The stored cluster map.
     pub map: Option<ClusterMap>,
     /// The boot numbers and log positions that the peers have reported.
-    pub watermarks: WatermarkMap,
+    pub peer_marks: PeerMarkMap,
     /// The longest lease promise that replicas may have given before this start.
     pub promised: Duration,
     /// How the previous process exited.
@@ -231,7 +231,7 @@ fn open_all(
         |(group, id): ReplicaKey| map.as_ref().is_some_and(|map| map.is_tombstoned(group.0, id.0));
     let promise = if config.lease_reads { config.election_min } else { Duration::ZERO };
     let promised = lease_promise::longest(promise, &records)?;
-    let watermarks = peer_watermarks::load(&records)?.map_err(OpenFailure::StayUp)?;
+    let peer_marks = peer_marks::load(&records)?.map_err(OpenFailure::StayUp)?;
     let plan = config.memory;
     let budget = Arc::new(DeltaBudget::with_cache(plan.delta, plan.value_cache));
     let (mut stores, mut damaged) = (Vec::new(), BTreeSet::new());
@@ -283,7 +283,7 @@ fn open_all(
         stores,
         damaged,
         map,
-        watermarks,
+        peer_marks,
         promised,
         last_run,
     })

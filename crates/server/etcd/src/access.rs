@@ -278,7 +278,7 @@ impl<R: Access> RequestInfo for Incoming<R> {
         OutcomeScope::of_method(R::METHOD)
     }
 
-    fn held_bytes(&self) -> u64 {
+    fn reserved_bytes(&self) -> u64 {
         self.bytes as u64
     }
 

@@ -59,7 +59,7 @@ async fn run(call: Call<'_>, request: TxnRequest) -> Result<Results, Failure> {
     }
     match read(&call, &request, true).await? {
         Ok(results) => Ok(results),
-        Err(bytes) => Box::pin(read_in_turn(&call, &request, bytes)).await,
+        Err(bytes) => Box::pin(read_with_permit(&call, &request, bytes)).await,
     }
 }
 
@@ -72,7 +72,7 @@ async fn write(call: &Call<'_>, request: TxnRequest) -> Result<Results, Failure>
     if sizes.encoded > FRAME_BYTES {
         // It cannot be repeated, so it is sent even if there is no room. Apply limits its size.
         let source = Source::of(call);
-        let _held = source.hold(sizes.in_memory);
+        let _held = source.reserve(sizes.in_memory);
         transfer = Some(Box::new(Transfer { source, rest: None, _held, history }));
     } else if sizes.has_deferred {
         let source = Source::of(call);
@@ -114,7 +114,7 @@ async fn read(
         return Ok(Ok(Results { txn, transfer: None, is_write: false }));
     }
     let source = Source::of(call);
-    let Some(held) = source.hold(sizes.in_memory) else { return Ok(Err(sizes.in_memory)) };
+    let Some(held) = source.reserve(sizes.in_memory) else { return Ok(Err(sizes.in_memory)) };
     let past = request.earliest_revision();
     let log_time = rest.map(|it| it.log_time).or(past.is_none().then_some(state.log_time));
     let (revision, log_time) = (past.unwrap_or(state.revision), log_time.unwrap_or(0));
@@ -138,7 +138,7 @@ async fn read(
 }
 
 /// Queues a read that must be repeated. It holds nothing while it waits.
-async fn read_in_turn(
+async fn read_with_permit(
     call: &Call<'_>,
     request: &TxnRequest,
     mut bytes: usize,
@@ -147,7 +147,7 @@ async fn read_in_turn(
     if let Ok(_permit) = timeout_at(deadline, call.keyspace.large_reads.take(source.user, 1)).await
     {
         for repeat in 1..=REPEATS_MAX {
-            source.wait_to_hold(bytes, deadline).await?;
+            source.wait_to_reserve(bytes, deadline).await?;
             match read(call, request, repeat < REPEATS_MAX).await? {
                 Ok(results) => return Ok(results),
                 Err(needed) => bytes = needed,

@@ -70,24 +70,28 @@ impl Source {
         Ok(())
     }
 
-    fn reserve(&self, bytes: usize) -> Option<Permit> {
+    fn try_take(&self, bytes: usize) -> Option<Permit> {
         self.node_ctx.response_budget.try_take(self.user, bytes as u64)
     }
 
     /// Reserves memory for the keys of a response, for as long as it is being sent.
-    pub fn hold(&self, bytes: usize) -> Option<Permit> {
-        self.reserve(bytes.saturating_add(HEADROOM_BYTES)).map(without_headroom)
+    pub fn reserve(&self, bytes: usize) -> Option<Permit> {
+        self.try_take(bytes.saturating_add(HEADROOM_BYTES)).map(without_headroom)
     }
 
-    /// Waits until `bytes` can be [held](Self::hold), or half of the budget is free.
-    pub async fn wait_to_hold(&self, bytes: usize, deadline: Instant) -> Result<(), Failure> {
+    /// Waits until `bytes` can be [reserved](Self::reserve), or half of the budget is free.
+    pub async fn wait_to_reserve(&self, bytes: usize, deadline: Instant) -> Result<(), Failure> {
         let half = self.node_ctx.config.memory.bodies as usize / 2;
         self.wait_for_room(bytes.saturating_add(HEADROOM_BYTES).min(half), deadline).await.map(drop)
     }
 
-    /// Waits to [hold](Self::hold) `bytes`, but at most half of the budget. What cannot be refused
-    /// and is larger than that is thus in memory only once at a time.
-    pub async fn hold_in_part(&self, bytes: usize, deadline: Instant) -> Result<Permit, Failure> {
+    /// Waits to [reserve](Self::reserve) `bytes`, but at most half of the budget. What cannot be
+    /// refused and is larger than that is thus in memory only once at a time.
+    pub async fn reserve_in_part(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Permit, Failure> {
         let half = self.node_ctx.config.memory.bodies as usize / 2;
         self.wait_for_room(bytes.min(half) + HEADROOM_BYTES, deadline).await.map(without_headroom)
     }

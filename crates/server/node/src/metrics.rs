@@ -121,7 +121,7 @@ pub struct Metrics {
     /// What the etcd listeners export under etcd's names.
     pub(crate) etcd_series: NodeSeries,
     /// Metrics of CRDT replication.
-    pub(crate) eventual: Arc<EventualMetrics>,
+    pub(crate) crdt_replica: Arc<EventualMetrics>,
     pub(crate) gossip: GossipMetrics,
     pub(crate) keyspaces: KeyspaceMetrics,
     pub(crate) backup: BackupMetrics,

@@ -347,7 +347,7 @@ impl Node {
         let stop = move || {
             journal.close();
             engine.stop();
-            memory.close_watermarks();
+            memory.close_marks();
             // If a clean stop were recorded, the next start would treat an unverified loss as
             // certain.
             let ended = if database.loss().is_some() { Ok(()) } else { scrub::end_run(&records) };

@@ -16,7 +16,7 @@
 //! | `intents` | Waiting for keys that a transaction holds |
 //! | [`time`] | The ceiling of log time, and the clocks for TTLs |
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
-//! | [`keyspace`], [`map_sync`], [`append_turns`] | Finding the keyspace, shard and lane |
+//! | [`keyspace`], [`map_sync`], [`append_cursors`] | Finding the keyspace, shard and lane |
 //! | [`peers`] | Calling a shard on another node, and avoiding cut links and slow disks |
 //! | [`forward`], [`connections`] | How each request is sent to one node, and on which connection |
 //! | [`routing`], [`observations`] | Waiting for a leader or a map; what earlier calls have shown |
@@ -39,7 +39,7 @@
 //! context in headers. What a command does is decided by the state machine.
 
 pub mod admin;
-pub mod append_turns;
+pub mod append_cursors;
 pub mod closers;
 mod closing;
 pub mod connections;

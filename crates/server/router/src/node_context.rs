@@ -31,7 +31,7 @@ use quorate_storage::{DeltaBudget, Disk, DiskLevel};
 use quorate_txn::WaitQueues;
 use tokio::time::{Instant, timeout_at};
 
-use crate::append_turns::AppendTurns;
+use crate::append_cursors::AppendCursors;
 use crate::closers::Closers;
 use crate::connections::Connections;
 use crate::context::RequestContext;
@@ -60,7 +60,7 @@ pub struct NodeContext {
     /// Brings `map` up to date on demand.
     pub map_sync: Arc<dyn MapSync>,
     /// Chooses the lanes of appends without a session.
-    pub append_turns: AppendTurns,
+    pub append_cursors: AppendCursors,
     /// The Ticks that close a time for cuts and watches.
     pub closers: Closers,
     /// What readers need from keyspaces without a retention.

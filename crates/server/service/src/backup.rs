@@ -155,7 +155,7 @@ impl Backup for BackupService {
     async fn set_mode(&self, request: Request<SetModeRequest>) -> RpcResult<SetModeResponse> {
         self.unary(request, |node_ctx, context, request| async move {
             history_mark::confirm(&node_ctx, &context, request.history_mark).await?;
-            let (importer, eventual) = (self.importer.clone(), self.crdt_replica.clone());
+            let (importer, crdt_replica) = (self.importer.clone(), self.crdt_replica.clone());
             let change =
                 ModeChange { editor: self.editor(node_ctx), importer, crdt_replica, request };
             Ok(SetModeResponse { keyspaces: change.run(&context).await? })

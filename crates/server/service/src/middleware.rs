@@ -476,7 +476,7 @@ impl Middleware {
             self.metrics.recent.sample(request.permissions());
         }
         let target = RequestTarget::of(request.permissions());
-        let permit = node_ctx.admit(method, target, context, request.held_bytes())?;
+        let permit = node_ctx.admit(method, target, context, request.reserved_bytes())?;
         Ok((node_ctx, (guard, permit)))
     }
 

@@ -48,7 +48,7 @@ use quorate_proto::v1::{
 use quorate_proto::version::FEATURE_LEVEL;
 use quorate_raft::{GroupId, NodeId};
 use quorate_router::Store;
-use quorate_router::append_turns::AppendTurns;
+use quorate_router::append_cursors::AppendCursors;
 use quorate_router::closers::Closers;
 use quorate_router::connections::Connections;
 use quorate_router::context::{HOPS_MAX, RequestContext};
@@ -197,7 +197,7 @@ impl Node {
             engine,
             map_sync: Arc::new(FakeMetaGroup(map.clone())),
             map,
-            append_turns: AppendTurns::default(),
+            append_cursors: AppendCursors::default(),
             closers: Closers::default(),
             response_holds: Default::default(),
             guards: Default::default(),
@@ -269,7 +269,7 @@ fn changed(node: &Node, change: impl FnOnce(&mut NodeContext)) -> KvService {
         engine: shared.engine.clone(),
         map: shared.map.clone(),
         map_sync: shared.map_sync.clone(),
-        append_turns: AppendTurns::default(),
+        append_cursors: AppendCursors::default(),
         closers: Closers::default(),
         response_holds: Default::default(),
         guards: Default::default(),

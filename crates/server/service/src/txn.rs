@@ -127,7 +127,7 @@ impl RequestInfo for Commit {
         if self.request.session.is_some() { OutcomeScope::Attempt } else { OutcomeScope::Write }
     }
 
-    fn held_bytes(&self) -> u64 {
+    fn reserved_bytes(&self) -> u64 {
         self.bytes as u64
     }
 

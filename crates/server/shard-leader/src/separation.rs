@@ -27,7 +27,7 @@ use crate::passes::Passes;
 const PAUSE_FACTOR: u32 = 2;
 /// How often a search that waits for memory or disk space checks again.
 const WAIT_INTERVAL: Duration = Duration::from_millis(100);
-/// The time that one page may take, which frees the turn of a shard without a quorum.
+/// The time that one page may take, which frees the lock of a shard without a quorum.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The sweeper's state for the separation of values.
@@ -39,7 +39,7 @@ struct Shared {
     /// The leaderships that have finished their search.
     finished: Mutex<BTreeMap<GroupId, Term>>,
     /// Held for each page, so that the number of shards does not multiply the load.
-    turn: tokio::sync::Mutex<()>,
+    lock: tokio::sync::Mutex<()>,
 }
 
 impl Separation {
@@ -72,7 +72,7 @@ impl Separation {
     async fn run_pass(self, led: LedShard) -> Result<(), Failure> {
         let (mut start, mut moved) = (Some(Bytes::new()), 0);
         while let Some(from) = start {
-            let _turn = self.0.turn.lock().await;
+            let _lock = self.0.lock.lock().await;
             while !has_room(&led) {
                 led.check_led()?;
                 sleep(WAIT_INTERVAL).await;

@@ -31,7 +31,7 @@ impl Summary {
     }
 }
 
-/// The events of a response: those that its group has encoded, and then its own.
+/// The events of a response: those that its cohort has encoded, and then its own.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub summary: Summary,

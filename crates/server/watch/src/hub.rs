@@ -1,4 +1,4 @@
-//! What the watches of a node share: feeds, groups, limits, and notice of new maps and shutdown.
+//! What the watches of a node share: feeds, cohorts, limits, and notice of new maps and shutdown.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,8 +14,8 @@ use quorate_util::token_bucket::TokenBucket;
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
 
+use crate::cohort::Cohorts;
 use crate::feed::Feed;
-use crate::group::Groups;
 use crate::page::{PAGE_BYTES_MAX, PAGE_BYTES_MIN};
 use crate::pump::Pump;
 use crate::ring::RingBudget;
@@ -29,7 +29,7 @@ const CURSORS_PER_WATCH: usize = 100;
 /// The small responses per second and core beyond which watches batch their events.
 const RESPONSE_RATE: f64 = 2_500.0;
 const BATCH_DELAY_MAX: Duration = Duration::from_millis(50);
-/// The logs of groups take one of this many parts of the memory for recent changes.
+/// The logs of cohorts take one of this many parts of the memory for recent changes.
 const BUFFER_PARTS: usize = 8;
 
 /// The limits on the watches of a node.
@@ -43,7 +43,7 @@ pub struct WatchLimits {
 
 pub(crate) struct Hub {
     pub source: Arc<Source>,
-    pub groups: Groups,
+    pub cohorts: Cohorts,
     limits: WatchLimits,
     budget: Arc<RingBudget>,
     pumps: Mutex<BTreeMap<u64, Weak<Pump>>>,
@@ -66,16 +66,16 @@ impl Hub {
     pub fn new(source: Source, limits: WatchLimits) -> Arc<Self> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let rate = RESPONSE_RATE * cores as f64;
-        let group_bytes = limits.buffer_bytes / BUFFER_PARTS;
+        let cohort_bytes = limits.buffer_bytes / BUFFER_PARTS;
         let (watches, gauge) = (limits.watches_max, source.metrics.watches.clone());
         let cursors = CURSORS_MAX.max(watches.saturating_mul(CURSORS_PER_WATCH));
         Arc::new(Self {
             watch_budget: Budget::with_share(watches as u64).with_gauge(gauge),
             cursor_budget: Budget::with_share(cursors as u64),
             source: Arc::new(source),
-            groups: Groups::new(RingBudget::new(group_bytes)),
+            cohorts: Cohorts::new(RingBudget::new(cohort_bytes)),
             limits,
-            budget: RingBudget::new(limits.buffer_bytes - group_bytes),
+            budget: RingBudget::new(limits.buffer_bytes - cohort_bytes),
             pumps: Mutex::default(),
             watches: Mutex::default(),
             map_epoch: 0.into(),
@@ -106,14 +106,14 @@ impl Hub {
     }
 
     fn sweep(&self) {
-        self.groups.sweep();
+        self.cohorts.sweep();
         self.pumps.lock().retain(|_, pump| pump.strong_count() > 0);
         let pumps: Vec<_> = self.pumps.lock().values().filter_map(Weak::upgrade).collect();
         let lag = pumps.iter().map(|pump| pump.feed.sweep()).max().unwrap_or_default();
         let metrics = &self.source.metrics;
         metrics.watch_lag_seconds.set(lag.as_secs() as i64);
         metrics.watch_feeds.set(pumps.len() as i64);
-        metrics.watch_buffer_bytes.set((self.budget.used() + self.groups.budget.used()) as i64);
+        metrics.watch_buffer_bytes.set((self.budget.used() + self.cohorts.budget.used()) as i64);
     }
 
     pub fn map_epoch(&self) -> u64 {

@@ -10,12 +10,12 @@ use quorate_proto::span::KeyRange;
 
 #[derive(Default)]
 pub(crate) struct RangeIndex {
-    by_length: BTreeMap<usize, HashMap<Bytes, Vec<Group>>>,
+    by_length: BTreeMap<usize, HashMap<Bytes, Vec<Bucket>>>,
     searches: u64,
 }
 
 /// The subscribers of one range.
-struct Group {
+struct Bucket {
     keys: KeyRange,
     ids: BTreeSet<u64>,
     /// The last search that found it.
@@ -25,21 +25,21 @@ struct Group {
 impl RangeIndex {
     pub fn insert(&mut self, keys: &KeyRange, id: u64) {
         let prefix = shared_prefix(keys);
-        let groups = self.by_length.entry(prefix.len()).or_default().entry(prefix).or_default();
-        if let Some(group) = groups.iter_mut().find(|group| group.keys == *keys) {
-            group.ids.insert(id);
+        let buckets = self.by_length.entry(prefix.len()).or_default().entry(prefix).or_default();
+        if let Some(bucket) = buckets.iter_mut().find(|bucket| bucket.keys == *keys) {
+            bucket.ids.insert(id);
         } else {
-            groups.reserve_exact(1);
-            groups.push(Group { keys: keys.clone(), ids: [id].into(), found_in: 0 });
+            buckets.reserve_exact(1);
+            buckets.push(Bucket { keys: keys.clone(), ids: [id].into(), found_in: 0 });
         }
     }
 
     pub fn remove(&mut self, keys: &KeyRange, id: u64) {
         let prefix = shared_prefix(keys);
         let Some(prefixes) = self.by_length.get_mut(&prefix.len()) else { return };
-        let Some(groups) = prefixes.get_mut(&prefix) else { return };
-        groups.retain_mut(|group| !(group.ids.remove(&id) && group.ids.is_empty()));
-        if groups.is_empty() {
+        let Some(buckets) = prefixes.get_mut(&prefix) else { return };
+        buckets.retain_mut(|bucket| !(bucket.ids.remove(&id) && bucket.ids.is_empty()));
+        if buckets.is_empty() {
             prefixes.remove(&prefix);
         }
         if prefixes.is_empty() {
@@ -53,11 +53,11 @@ impl RangeIndex {
         let mut ids = Vec::new();
         for key in keys {
             let tables = self.by_length.range_mut(..=key.len());
-            let groups = tables.filter_map(|(length, table)| table.get_mut(&key[..*length]));
-            for group in groups.flatten() {
-                if group.found_in != self.searches && group.keys.contains(key) {
-                    group.found_in = self.searches;
-                    ids.extend(&group.ids);
+            let buckets = tables.filter_map(|(length, table)| table.get_mut(&key[..*length]));
+            for bucket in buckets.flatten() {
+                if bucket.found_in != self.searches && bucket.keys.contains(key) {
+                    bucket.found_in = self.searches;
+                    ids.extend(&bucket.ids);
                 }
             }
         }

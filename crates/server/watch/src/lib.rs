@@ -8,7 +8,7 @@
 //! | `keys`, `page`, `token` | Sets of keys, positions in the history, and resume tokens |
 //! | `merge` | A watch's position in each shard, and the order of its events |
 //! | `feed`, `ring`, `index` | A shard's recent changes, and the watches that wait for them |
-//! | `group`, `batch` | Events that are merged and encoded once for many watches |
+//! | `cohort`, `batch` | Events that are merged and encoded once for many watches |
 //! | `replica`, `source` | Reading a page from a local replica, or from any current one |
 //! | `pump` | The task that fills a feed and closes its shard's time |
 //! | `plan`, `schedule`, `watch` | One watch: its request, its timers and its loop |
@@ -17,8 +17,8 @@
 //! The modules of the first four rows do no I/O. Nothing here is durable.
 
 mod batch;
+mod cohort;
 mod feed;
-mod group;
 mod hub;
 mod index;
 mod keys;

@@ -10,7 +10,7 @@ use quorate_proto::v1::{ClusterMap, Failure, Partitioner, Reason, WatchRequest};
 use quorate_router::cut;
 use quorate_router::validate::{check_key, invalid};
 
-use crate::group::GroupKey;
+use crate::cohort::CohortKey;
 use crate::keys::Span;
 
 /// A validated request.
@@ -54,10 +54,10 @@ impl Plan {
     }
 
     /// Identifies the watches that see the same events in these shards.
-    pub fn group_key(&self, shards: &[(u64, Span)]) -> GroupKey {
+    pub fn cohort_key(&self, shards: &[(u64, Span)]) -> CohortKey {
         let Self { previous, ordered, until, .. } = *self;
         let shards = shards.iter().map(|(id, _)| *id).collect();
-        GroupKey { shards, keys: self.span.keys.clone(), previous, ordered, until }
+        CohortKey { shards, keys: self.span.keys.clone(), previous, ordered, until }
     }
 
     /// Fails if the keyspace has been dropped or has stopped recording.

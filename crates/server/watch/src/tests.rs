@@ -1,8 +1,8 @@
 //! Tests of the modules that do no I/O.
 
+mod cohorts;
 mod corpus;
 mod feeds;
-mod groups;
 mod merges;
 mod model;
 mod requests;
@@ -12,7 +12,7 @@ use quorate_proto::hash::even_range;
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{ScanRow, WatchEvent};
 
-use crate::group::GroupKey;
+use crate::cohort::CohortKey;
 use crate::keys::Span;
 use crate::merge::Merge;
 use crate::page::{Event, Page, Position};
@@ -43,8 +43,8 @@ fn codec(keys: &KeyRange) -> TokenCodec {
     TokenCodec::new(b"cluster", b"history", 0, keys.clone())
 }
 
-fn group_key(shards: Vec<u64>, ordered: bool) -> GroupKey {
-    GroupKey { shards, keys: KeyRange::default(), previous: false, ordered, until: u64::MAX }
+fn cohort_key(shards: Vec<u64>, ordered: bool) -> CohortKey {
+    CohortKey { shards, keys: KeyRange::default(), previous: false, ordered, until: u64::MAX }
 }
 
 /// A watch of all keys in equal hash ranges.

@@ -22,8 +22,8 @@ use tokio::task::{JoinError, JoinSet, coop};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use crate::batch::{Batch, SharedResponse, Summary};
+use crate::cohort::Member;
 use crate::feed::Subscription;
-use crate::group::Member;
 use crate::hub::{Hub, Registration};
 use crate::merge::Merge;
 use crate::page::{Page, Position};
@@ -78,12 +78,12 @@ pub(crate) struct Watch {
     plan: Plan,
     codec: TokenCodec,
     merge: Merge,
-    /// Its place in the group that has the shards of `merge`.
+    /// Its place in the cohort that has the shards of `merge`.
     member: Member,
     /// One for each cursor of `merge`.
     inputs: Vec<Input>,
     /// The input to read first, so that a busy shard starves no other.
-    turn: usize,
+    first_shard: usize,
     window: usize,
     map_epoch: u64,
     jobs: JoinSet<Job>,
@@ -147,9 +147,9 @@ impl Watch {
             _demand: demand,
             codec,
             merge,
-            member: hub.groups.join(plan.group_key(&[])),
+            member: hub.cohorts.join(plan.cohort_key(&[])),
             inputs: Vec::new(),
-            turn: 0,
+            first_shard: 0,
             window: hub.window(),
             map_epoch: 0,
             jobs: JoinSet::new(),
@@ -249,7 +249,7 @@ impl Watch {
         // Only the feeds of the parents know how much this watch can skip.
         self.refresh_at = Instant::now();
         self.read_inputs();
-        self.member = self.hub.groups.join(self.plan.group_key(&layout.shards));
+        self.member = self.hub.cohorts.join(self.plan.cohort_key(&layout.shards));
         self.merge.set_shards(layout.shards)?;
         let mut old: BTreeMap<_, _> =
             take(&mut self.inputs).into_iter().map(|it| (it.shard, it)).collect();
@@ -280,7 +280,7 @@ impl Watch {
             (self.refresh_at, self.window) = (now + REFRESH_INTERVAL, self.hub.window());
         }
         let (count, awaited, mut has_read) = (self.inputs.len(), self.schedule.awaited, false);
-        let (first, mut behind) = (self.turn.min(count), Vec::new());
+        let (first, mut behind) = (self.first_shard.min(count), Vec::new());
         for i in (first..count).chain(0..first) {
             let (input, cursor) = (&mut self.inputs[i], &self.merge.cursors()[i]);
             let must_close = cursor.read.time <= awaited && input.awaited < awaited;
@@ -294,7 +294,7 @@ impl Watch {
                 Some(page) => {
                     input.failing_since = None;
                     has_read |= page.next > cursor.read;
-                    self.turn = i + 1;
+                    self.first_shard = i + 1;
                     self.merge.push(i, page);
                 }
                 None => behind.push((input.failing_since.is_some(), cursor.read.clone(), i)),

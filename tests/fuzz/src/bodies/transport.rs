@@ -108,7 +108,7 @@ async fn open(hello: wire::Hello, frames: Vec<wire::Frame>, proves: bool) -> boo
         credentials: PeerCredentials::from_secret(&secret),
     };
     let peers = BTreeMap::from([(NodeId(2), PeerTarget { address: NOWHERE.into(), incarnation })]);
-    let memory = StoredWatermarks { watermarks: WatermarkMap::new(), store: node.clone() };
+    let memory = StoredPeerMarks { peer_marks: PeerMarkMap::new(), store: node.clone() };
     let config = TransportConfig::new(NOWHERE, NOWHERE);
     let transport = Transport::start(config, local, &peers, memory, node.clone()).expect("threads");
     let service = PeerService::new(node.clone(), PeerCredentials::from_secret(&secret));
@@ -149,7 +149,7 @@ impl Inbound for Node {
     fn rolled_back(&self, _: &str) {
         self.has_heard.store(true, Ordering::SeqCst);
     }
-    fn deliver(&self, _: NodeId, _: Lane, _: Vec<quorate_raft::Envelope>) {
+    fn deliver(&self, _: NodeId, _: LinkKind, _: Vec<quorate_raft::Envelope>) {
         self.has_heard.store(true, Ordering::SeqCst);
     }
     fn peer_connected(&self, _: NodeId, _: PeerHello) {
@@ -172,8 +172,8 @@ impl Inbound for Node {
     }
 }
 
-impl WatermarkStore for Node {
-    fn save(&self, _: &WatermarkMap) {}
+impl PeerMarkStore for Node {
+    fn save(&self, _: &PeerMarkMap) {}
 }
 
 impl AskHandler for Node {

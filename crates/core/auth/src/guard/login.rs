@@ -66,7 +66,7 @@ impl Authorizer {
         if user.len() + given.len() > CREDENTIALS_BYTES_MAX {
             return Err(wrong());
         }
-        let mut throttle = self.logins.turn(caller.address).await.ok_or_else(|| {
+        let mut throttle = self.logins.lock(caller.address).await.ok_or_else(|| {
             let message = format!("{WAITING_MAX} logins are already queued; try again");
             overloaded(&message, Duration::from_secs(1))
         })?;

@@ -23,7 +23,7 @@ use crate::response::Rejection;
 use crate::txn_table::TXN_ID_BYTES;
 
 pub(super) fn ttl(level: u32, clock_ms: u64) -> Result<(), Rejection> {
-    require(level >= TXN_LEVEL, "its feature level has no TTLs")?;
+    require(level >= TXN_LEVEL, "its format level has no TTLs")?;
     require(clock_ms != 0, "it has a TTL but no clock")
 }
 

@@ -213,7 +213,7 @@ fn a_ttl_needs_its_level_a_clock_and_a_value() {
     for (command, cause) in [
         (built(1_000), "no clock"),
         (in_program, "no clock"),
-        (Command { feature_level: AUTH_LEVEL, clock_ms: 1, ..built(1_000) }, "feature level"),
+        (Command { feature_level: AUTH_LEVEL, clock_ms: 1, ..built(1_000) }, "format level"),
         (with_ttl(delete("k"), 1_000, 1), "stores no value"),
     ] {
         let rejection = shard().rejects(command);

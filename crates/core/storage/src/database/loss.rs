@@ -13,7 +13,7 @@ use super::{Database, SyncMonitor};
 use crate::codec;
 use crate::error::{Result, StorageError};
 
-/// The name of the watermark's file, and its key in sled's default tree.
+/// The name of the mark's file, and its key in sled's default tree.
 const WATERMARK: &str = "WATERMARK";
 const FORMAT: u8 = 1;
 
@@ -52,12 +52,12 @@ fn open_or_create(path: &Path) -> Result<File> {
 
 /// A count of syncs, written to the database before each one and to a file after it. The file is
 /// only a lower bound, so it needs no sync, and an unreadable one counts as zero.
-pub(super) struct SyncWatermark {
+pub(super) struct SyncMark {
     file: File,
     count: AtomicU64,
 }
 
-impl SyncWatermark {
+impl SyncMark {
     /// Compares the two counts, and records a lost tail.
     pub(super) fn open(db: &sled::Db, dir: &Path, syncs: &SyncMonitor) -> Result<Self> {
         let path = dir.join(WATERMARK);
@@ -100,7 +100,7 @@ impl SyncWatermark {
 
     pub(super) fn publish(&self, record: &[u8]) {
         if let Err(error) = self.file.write_all_at(record, 0) {
-            tracing::warn!(%error, "storage: the watermark was not written");
+            tracing::warn!(%error, "storage: the sync mark was not written");
         }
     }
 }

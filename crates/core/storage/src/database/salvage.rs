@@ -26,7 +26,7 @@ use self::file::SledFile;
 use self::side_files::{SideFiles, Snapshot};
 use self::survey::Survey;
 use self::trees::Forest;
-use super::loss::{DataLoss, SyncWatermark};
+use super::loss::{DataLoss, SyncMark};
 use super::open::{LOCK_WAIT, open_waiting};
 use super::{DatabaseOptions, SyncMonitor};
 use crate::error::{Result, StorageError};
@@ -75,7 +75,7 @@ impl Opener<'_> {
         }
         aside::remove_replacement(dir)?;
         let SideFiles { snapshot, damaged } = SideFiles::read(dir)?;
-        let survey = Survey::of(&file, snapshot, SyncWatermark::published(dir))?;
+        let survey = Survey::of(&file, snapshot, SyncMark::published(dir))?;
         if options.rebuild
             || (is_forced && !survey.pages.is_empty())
             || survey.needs_rebuild(&file)?
@@ -112,7 +112,7 @@ impl Opener<'_> {
         let mut forest = if is_cut_short { None } else { Forest::of(file, &survey)? };
         if forest.is_none() {
             // The snapshot names only the newest messages, but older ones may still be there.
-            survey = Survey::of(file, Snapshot::default(), SyncWatermark::published(dir))?;
+            survey = Survey::of(file, Snapshot::default(), SyncMark::published(dir))?;
             forest = Forest::of(file, &survey)?;
         }
         let Some(mut forest) = forest else {

@@ -92,10 +92,10 @@ impl Database {
             if has_writes {
                 inner.capacity.update(&inner.db, &inner.disk);
             }
-            let watermark = has_writes.then(|| inner.watermark.advance(&inner.db)).flatten();
-            inner.db.flush().map(|_| watermark)
+            let sync_mark = has_writes.then(|| inner.sync_mark.advance(&inner.db)).flatten();
+            inner.db.flush().map(|_| sync_mark)
         };
-        let watermark = inner.syncs.watched("flush", &inner.file_path, flush).map_err(|error| {
+        let sync_mark = inner.syncs.watched("flush", &inner.file_path, flush).map_err(|error| {
             self.fail(StorageError::SyncFailed {
                 stage: "flush",
                 path: inner.file_path.clone(),
@@ -111,8 +111,8 @@ impl Database {
             })
         })?;
         crash::point("barrier.done");
-        if let Some(record) = watermark {
-            inner.syncs.watched("write", &inner.dir, || inner.watermark.publish(&record));
+        if let Some(record) = sync_mark {
+            inner.syncs.watched("write", &inner.dir, || inner.sync_mark.publish(&record));
         }
         inner.group_commit.durable.fetch_max(inserted, Ordering::SeqCst);
         self.refresh_space_or_warn();

@@ -2,8 +2,8 @@
 
 use super::{MOVED_RECORD_BYTES, RecordLog};
 use crate::error::Result;
+use crate::log_mark::ClosingRecord;
 use crate::space::DiskLevel;
-use crate::watermark::ClosingRecord;
 
 impl RecordLog {
     /// Closes the log. Appends a closing record, which repeats the live sections if they are few,
@@ -13,8 +13,8 @@ impl RecordLog {
     /// The record or `MARK` cannot be written.
     pub fn close(mut self) -> Result<()> {
         let marked = match self.write_closing_record()? {
-            Some(closing) => self.watermark.set_closed(closing),
-            None => self.watermark.set(self.liveness.next() - 1),
+            Some(closing) => self.log_mark.set_closed(closing),
+            None => self.log_mark.set(self.liveness.next() - 1),
         };
         marked.map_err(|error| self.database.fail(error))
     }

@@ -12,7 +12,7 @@ use super::tree_store::TreeStore;
 use super::{LogBackend, LogTuning, RecoveredGroup, ReplicaKey, Section, record};
 use crate::database::Database;
 use crate::error::{Result, StorageError};
-use crate::watermark::LogWatermark;
+use crate::log_mark::LogMark;
 
 /// A problem found in a log.
 #[derive(Debug, Clone)]
@@ -48,11 +48,11 @@ pub struct LogContents {
 /// # Errors
 /// `MARK`, which names the backend, cannot be read or names one that this version does not know.
 pub fn log_backend(dir: &Path) -> Result<Option<LogBackend>> {
-    let Some(watermark) = open_watermark(dir)? else { return Ok(None) };
+    let Some(log_mark) = open_mark(dir)? else { return Ok(None) };
     let known = [LogBackend::Sled, LogBackend::File];
-    let named = known.into_iter().find(|backend| backend.number() == watermark.backend());
+    let named = known.into_iter().find(|backend| backend.number() == log_mark.backend());
     named.map(Some).ok_or_else(|| {
-        let (path, number) = (dir.join("MARK"), watermark.backend());
+        let (path, number) = (dir.join("MARK"), log_mark.backend());
         let what = format!("{} names the unknown backend {number} of the log", path.shown());
         StorageError::damaged(what)
     })
@@ -71,7 +71,7 @@ pub fn read_log(backend: LogBackend, database: &Database, dir: &Path) -> Result<
         }
     };
     // `log_backend` reports an unreadable `MARK`.
-    let marked = open_watermark(dir).ok().flatten().map(|watermark| watermark.marked(database));
+    let marked = open_mark(dir).ok().flatten().map(|log_mark| log_mark.marked(database));
     let Readable { first, last, has_tail, groups, problems: found } =
         recovery::read(&mut *store, marked.unwrap_or_default());
     let problems = Vec::from_iter(found.into_iter().map(|(record, error)| {
@@ -99,6 +99,6 @@ pub fn salvage_log(database: &Database, dir: &Path, mut visit: impl FnMut(Sectio
     })
 }
 
-fn open_watermark(dir: &Path) -> Result<Option<LogWatermark>> {
-    LogWatermark::open(dir, std::sync::Arc::default())
+fn open_mark(dir: &Path) -> Result<Option<LogMark>> {
+    LogMark::open(dir, std::sync::Arc::default())
 }

@@ -9,7 +9,7 @@ use super::{LogBackend, RecordLog, file_store, log_backend, tree_store};
 use crate::crash;
 use crate::database::Database;
 use crate::error::{Result, StorageError};
-use crate::watermark::LogWatermark;
+use crate::log_mark::LogMark;
 
 /// Statistics of a [`migrate_log`] run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,8 +34,8 @@ pub fn migrate_log(database: &Database, dir: &Path, to: LogBackend) -> Result<Op
     };
     if from == to {
         // The switch of `MARK` by an earlier call may have failed to sync.
-        if let Some(watermark) = LogWatermark::open(dir, database.sync_monitor().clone())? {
-            watermark.into_durable(dir)?;
+        if let Some(log_mark) = LogMark::open(dir, database.sync_monitor().clone())? {
+            log_mark.into_durable(dir)?;
         }
         remove(to.other(), database, dir)?;
         return Ok(None);
@@ -77,7 +77,7 @@ impl RecordLog {
             moved.bytes += record.len() as u64;
         }
         store.sync()?;
-        self.watermark.set_backend(last, to.number()).map_err(|error| self.database.fail(error))?;
+        self.log_mark.set_backend(last, to.number()).map_err(|error| self.database.fail(error))?;
         Ok(moved)
     }
 }

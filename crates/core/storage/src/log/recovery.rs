@@ -10,7 +10,7 @@ use super::store::{BrokenFile, LogStore};
 use super::{RecoveredGroup, ReplicaKey};
 use crate::codec;
 use crate::error::{Result, StorageError};
-use crate::watermark::Marked;
+use crate::log_mark::Marked;
 
 /// A log after recovery.
 pub(super) struct RecoveredLog {
@@ -342,7 +342,7 @@ impl Replay {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watermark::ClosingRecord;
+    use crate::log_mark::ClosingRecord;
 
     fn valid_range(seen: &[(u64, RecordStatus)], durable: u64) -> Result<ValidRange> {
         super::valid_range(seen, Marked { durable, closing: None })

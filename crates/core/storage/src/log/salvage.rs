@@ -147,7 +147,7 @@ impl SalvagedLog {
             append(SectionKind::Append(batch))?;
         }
         // `close` would begin a second file.
-        log.watermark.set(log.liveness.next() - 1)
+        log.log_mark.set(log.liveness.next() - 1)
     }
 }
 

@@ -65,7 +65,7 @@ fn a_bad_segment_header_is_no_loss() {
 }
 
 #[test]
-fn reused_segments_a_torn_write_and_a_bad_watermark_are_no_loss() {
+fn reused_segments_a_torn_write_and_a_bad_mark_are_no_loss() {
     let dir = tempdir().unwrap();
     for _ in 0..2 {
         let tree = open_database(dir.path()).tree(b"tree").unwrap();

@@ -1,47 +1,47 @@
-//! Liveness reports can evict a process, but only the process itself can change a watermark.
+//! Liveness reports can evict a process, but only the process itself can change a mark.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
 use crate::liveness::REPORT_LIFETIME;
-use crate::watermarks::{StoredWatermarks, WatermarkMap, WatermarkStore};
+use crate::peer_marks::{PeerMarkMap, PeerMarkStore, StoredPeerMarks};
 
 const NODE: Incarnation = Incarnation(7);
 const REPORTER: NodeId = NodeId(2);
 
 struct Nowhere;
 
-impl WatermarkStore for Nowhere {
-    fn save(&self, _memories: &WatermarkMap) {}
+impl PeerMarkStore for Nowhere {
+    fn save(&self, _memories: &PeerMarkMap) {}
 }
 
 /// A process as it describes itself, and when it began.
 #[derive(Clone, Copy)]
 struct Proc {
-    watermark: PeerWatermark,
+    peer_mark: PeerMark,
     began: Instant,
 }
 
-fn watermark(boot_counter: u64, start: u64, log_sequence: u64) -> PeerWatermark {
-    PeerWatermark { boot_counter, start: StartId(start), log_sequence }
+fn peer_mark(boot_counter: u64, start: u64, log_sequence: u64) -> PeerMark {
+    PeerMark { boot_counter, start: StartId(start), log_sequence }
 }
 
 /// Node 3, as node 1 knows it.
 struct Scene {
     fence: watch::Sender<ProcessFence>,
-    watermarks: Arc<PeerWatermarks>,
+    peer_marks: Arc<PeerMarks>,
     now: Instant,
 }
 
 impl Scene {
     fn new() -> Self {
-        let store: Arc<dyn WatermarkStore> = Arc::new(Nowhere);
-        let stored = StoredWatermarks { watermarks: WatermarkMap::default(), store };
-        let watermarks = PeerWatermarks::start(stored).unwrap();
+        let store: Arc<dyn PeerMarkStore> = Arc::new(Nowhere);
+        let stored = StoredPeerMarks { peer_marks: PeerMarkMap::default(), store };
+        let peer_marks = PeerMarks::start(stored).unwrap();
         Self {
-            fence: ProcessFence::new(NODE, "three:1", &watermarks),
-            watermarks,
+            fence: ProcessFence::new(NODE, "three:1", &peer_marks),
+            peer_marks,
             now: Instant::now(),
         }
     }
@@ -52,11 +52,11 @@ impl Scene {
 
     /// A process that begins now.
     fn process(&self, boot_counter: u64, start: u64, log_sequence: u64) -> Proc {
-        Proc { watermark: watermark(boot_counter, start, log_sequence), began: self.now }
+        Proc { peer_mark: peer_mark(boot_counter, start, log_sequence), began: self.now }
     }
 
     fn decide(&self, process: Proc, at_known_address: bool) -> FenceDecision {
-        let PeerWatermark { boot_counter, start, log_sequence } = process.watermark;
+        let PeerMark { boot_counter, start, log_sequence } = process.peer_mark;
         let uptime = self.now - process.began;
         let hello = PeerHello {
             node: NodeId(3),
@@ -78,7 +78,7 @@ impl Scene {
         let mut decision = None;
         self.fence.send_modify(|fence| {
             decision =
-                Some(fence.decide(&hello, at_known_address, &self.watermarks, uptime, self.now));
+                Some(fence.decide(&hello, at_known_address, &self.peer_marks, uptime, self.now));
         });
         decision.unwrap()
     }
@@ -87,20 +87,20 @@ impl Scene {
         assert!(
             matches!(self.decide(process, true), FenceDecision::Accepted),
             "{:?}",
-            process.watermark
+            process.peer_mark
         );
     }
 
     /// The reporter lists this process, which it accepted when it began.
     fn report(&self, process: Proc) {
         let accepted = Some(PastInstant::ago(self.now - process.began, self.now));
-        let (start, address) = (process.watermark.start, "three:1".to_owned());
+        let (start, address) = (process.peer_mark.start, "three:1".to_owned());
         self.list(Some(LivenessReport {
             by: REPORTER,
             received_at: self.now,
             lifetime: REPORT_LIFETIME,
             process: PeerProcess { incarnation: NODE, start, address, accepted },
-            watermark: process.watermark,
+            peer_mark: process.peer_mark,
         }));
     }
 
@@ -115,11 +115,11 @@ impl Scene {
     }
 
     fn is_dropped(&self, process: Proc) -> bool {
-        self.fence.borrow().eviction(process.watermark.start).is_some()
+        self.fence.borrow().eviction(process.peer_mark.start).is_some()
     }
 
-    fn remembered(&self) -> PeerWatermark {
-        self.watermarks.get(NODE).unwrap()
+    fn remembered(&self) -> PeerMark {
+        self.peer_marks.get(NODE).unwrap()
     }
 
     /// The first process, and the one after it, which has promised more and is connected.
@@ -142,7 +142,7 @@ fn a_late_report_of_the_process_before_ends_no_connection_of_the_next() {
     scene.pass(1_000);
     scene.report(first);
     assert!(!scene.is_dropped(next));
-    assert_eq!(scene.remembered(), next.watermark);
+    assert_eq!(scene.remembered(), next.peer_mark);
     scene.list(None);
     scene.end();
     scene.accept(next);
@@ -155,7 +155,7 @@ fn a_wrong_report_erases_nothing_that_is_remembered() {
     scene.report(first);
     assert!(scene.is_dropped(next));
     scene.end();
-    assert_eq!(scene.remembered(), next.watermark, "its numbers stay");
+    assert_eq!(scene.remembered(), next.peer_mark, "its numbers stay");
     let older = scene.process(2, 9, 55);
     assert!(
         matches!(scene.decide(older, true), FenceDecision::RolledBack(_)),
@@ -186,7 +186,7 @@ fn an_older_copy_that_was_accepted_elsewhere_does_not_count() {
     scene.report(older);
     assert!(!scene.is_dropped(next));
     assert!(!matches!(scene.decide(older, true), FenceDecision::Accepted));
-    assert_eq!(scene.remembered(), next.watermark);
+    assert_eq!(scene.remembered(), next.peer_mark);
 }
 
 #[test]
@@ -200,10 +200,10 @@ fn an_original_is_held_to_its_own_numbers_once_it_is_found_in_its_place() {
     scene.report(original);
     assert!(waits(scene.decide(original, true)), "its copy is connected");
     scene.end();
-    assert_eq!(scene.remembered(), copy.watermark);
+    assert_eq!(scene.remembered(), copy.peer_mark);
     assert!(waits(scene.decide(original, false)), "its Hello may be old");
-    assert_eq!(scene.remembered(), copy.watermark);
+    assert_eq!(scene.remembered(), copy.peer_mark);
     scene.accept(original);
-    assert_eq!(scene.remembered(), original.watermark);
+    assert_eq!(scene.remembered(), original.peer_mark);
     assert!(matches!(scene.decide(copy, true), FenceDecision::Duplicate(_)));
 }

@@ -141,7 +141,7 @@ fn a_half_open_connection_gives_way_to_a_node_that_moved() {
 }
 
 #[test]
-fn a_process_behind_the_watermark_is_rejected() {
+fn a_process_behind_the_mark_is_rejected() {
     let (fixture, mut node, caller) = node_and_caller(2);
     let (sender, responses) =
         until_accepted(&caller, &process(&fixture, 5, 1, 100), &[RefusalReason::Undecided]);
@@ -218,7 +218,7 @@ fn a_clean_shutdown_reports_the_final_log_position() {
         nodes[2].recorder.sequence.store(sequence, Ordering::SeqCst);
     }
     // From here on it takes no connection, so that no Hello reports the end either.
-    nodes[2].transport.close_watermarks();
+    nodes[2].transport.close_marks();
     nodes[2].runtime().block_on(nodes[2].transport.finish());
     for peer in [0, 1] {
         fixture.wait_remembered(peer, 2, 30);
@@ -237,7 +237,7 @@ fn nodes_restored_to_the_same_time_accept_each_other() {
         fixture.wait_remembered(1, 0, sequence);
     };
     at(&nodes, 50);
-    let backup: Vec<WatermarkMap> =
+    let backup: Vec<PeerMarkMap> =
         fixture.stores.iter().map(|store| store.0.lock().clone()).collect();
     let copies: Vec<DataDir> = (0..2).map(|index| fixture.copy(index)).collect();
     at(&nodes, 80);

@@ -36,7 +36,7 @@ fn wrong_hellos(fixture: &TestCluster, lane: wire::Lane) -> Vec<(wire::Hello, &'
         (changed(|h| h.start_id = 0), "node 2 sent no start id"),
         (
             changed(|h| h.feature_version = 0),
-            "node 2 runs an older binary, of feature level 0, but the cluster has version 1",
+            "node 2 runs an older binary, of format level 0, but the cluster has version 1",
         ),
         (
             changed(|h| (h.wire_version_min, h.wire_version_max) = (3, 4)),

@@ -289,7 +289,7 @@ impl Node {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
             // A thread that a kill would end.
-            self.transport.close_watermarks();
+            self.transport.close_marks();
         }
     }
 }
@@ -301,12 +301,12 @@ impl Drop for Node {
     }
 }
 
-/// A watermark store that survives a node's restart.
+/// A mark store that survives a node's restart.
 #[derive(Default)]
-pub struct TestStore(pub Mutex<WatermarkMap>);
+pub struct TestStore(pub Mutex<PeerMarkMap>);
 
-impl WatermarkStore for TestStore {
-    fn save(&self, memories: &WatermarkMap) {
+impl PeerMarkStore for TestStore {
+    fn save(&self, memories: &PeerMarkMap) {
         self.0.lock().clone_from(memories);
     }
 }
@@ -403,7 +403,7 @@ impl TestCluster {
     }
 
     /// What node `index` durably remembers of node `of`.
-    pub fn remembered(&self, index: usize, of: usize) -> Option<PeerWatermark> {
+    pub fn remembered(&self, index: usize, of: usize) -> Option<PeerMark> {
         self.stores[index].0.lock().get(&self.identities[of].incarnation()).copied()
     }
 
@@ -481,7 +481,7 @@ impl TestCluster {
         recorder.sequence.store(log_sequence, Ordering::SeqCst);
         let store = Arc::clone(&self.stores[identity.node_id().0 as usize - 1]);
         let memories = store.0.lock().clone();
-        let stored = StoredWatermarks { watermarks: memories, store };
+        let stored = StoredPeerMarks { peer_marks: memories, store };
         let mut config = TransportConfig::new(address.to_string(), "client:1");
         config.rejection_backoff = Duration::from_millis(50);
         tune(&mut config);

@@ -15,12 +15,12 @@ pub(super) struct Voter {
 }
 
 /// Returns the position of the successor in `voters`, which start with the preferred leader.
-/// Different values of `turn` choose different ones among equals.
+/// Different values of `cursor` choose different ones among equals.
 pub(super) fn choose(
     voters: &[Voter],
     faults: &Faults,
     overrides_pins: bool,
-    turn: usize,
+    cursor: usize,
 ) -> Option<usize> {
     // An election that needs a slow disk may time out, and its winner would commit no faster.
     let is_prompt =
@@ -35,7 +35,7 @@ pub(super) fn choose(
     };
     let best = (0..voters.len()).filter_map(rank).min()?;
     let equals = Vec::from_iter((0..voters.len()).filter(|at| rank(*at) == Some(best)));
-    Some(equals[turn % equals.len()])
+    Some(equals[cursor % equals.len()])
 }
 
 #[cfg(test)]
@@ -57,7 +57,7 @@ mod tests {
 
     /// Returns the successors in three turns.
     fn successors(voters: &[Voter], active: &[Fault], recent: &[Fault]) -> Vec<usize> {
-        (0..3).filter_map(|turn| choose(voters, &faults(active, recent), false, turn)).collect()
+        (0..3).filter_map(|cursor| choose(voters, &faults(active, recent), false, cursor)).collect()
     }
 
     #[test]

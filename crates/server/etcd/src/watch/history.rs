@@ -44,12 +44,12 @@ impl HistoryPage {
             return Ok(page);
         }
         let source = subscription.source(user);
-        if let held @ Some(_) = source.hold(bytes) {
+        if let held @ Some(_) = source.reserve(bytes) {
             return Ok(Self { held, ..page });
         }
         drop(page);
         let _permit = queue.take(user, 1).await;
-        let held = source.hold_in_part(bytes, Instant::now() + TIMEOUT_DEFAULT).await?;
+        let held = source.reserve_in_part(bytes, Instant::now() + TIMEOUT_DEFAULT).await?;
         Ok(Self { held: Some(held), ..read().await? })
     }
 }

@@ -60,7 +60,7 @@ impl<B> ResponseBody<B> {
         match &mut self.watch {
             None => set_wait(Some(Wait::Chunk(Instant::now()))),
             Some(watch) if self.rest.is_empty() => {
-                watch.hold(0);
+                watch.reserve(0);
                 set_wait(None);
             }
             Some(_) => {}
@@ -99,7 +99,7 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
         }
         if let Some(watch) = &mut me.watch {
             if !call.is_framed {
-                watch.hold(0);
+                watch.reserve(0);
                 set_wait(None);
             }
             ready!(watch.poll_ready(context));
@@ -116,7 +116,7 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for ResponseBod
             if data.len() <= TAIL_BYTES {
                 return Poll::Ready(Some(Ok(Frame::data(data))));
             }
-            watch.hold(data.len() as u64);
+            watch.reserve(data.len() as u64);
             set_wait(Some(Wait::WatchResponse(Instant::now())));
             if !call.is_framed {
                 // Some clients of the JSON gateway parse each HTTP chunk on its own.

@@ -62,7 +62,7 @@ impl WatchShare {
     }
 
     /// Sets the size of the response that the watch holds.
-    pub(super) fn hold(&mut self, bytes: u64) {
+    pub(super) fn reserve(&mut self, bytes: u64) {
         if bytes == self.bytes {
             return;
         }
@@ -81,7 +81,7 @@ impl WatchShare {
 
 impl Drop for WatchShare {
     fn drop(&mut self) {
-        self.hold(0);
+        self.reserve(0);
     }
 }
 
@@ -97,11 +97,11 @@ mod tests {
         let [mut first, mut second, mut next] = [(); 3].map(|()| WatchShare::new(budget.clone()));
         let mut is_paused =
             || next.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending();
-        first.hold(60);
+        first.reserve(60);
         assert!(budget.is_scarce() && !is_paused());
-        second.hold(40);
+        second.reserve(40);
         assert!(is_paused());
-        second.hold(0);
+        second.reserve(0);
         assert!(is_paused());
         drop(first);
         assert!(!budget.is_scarce() && !is_paused());

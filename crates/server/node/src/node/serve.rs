@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use quorate_admission::{AdmissionControl, Budget};
 use quorate_config::Config;
 use quorate_controller::{CopyRateLimiter, peer_targets};
-use quorate_datadir::{ClusterIdentity, NodeStorage, peer_watermarks};
+use quorate_datadir::{ClusterIdentity, NodeStorage, peer_marks};
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::scrub;
@@ -16,7 +16,7 @@ use quorate_multiraft::{
 use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::v1::ClusterMap;
 use quorate_proto::version::feature_level;
-use quorate_router::append_turns::AppendTurns;
+use quorate_router::append_cursors::AppendCursors;
 use quorate_router::connections::Connections;
 use quorate_router::lifecycle::MemberStanding;
 use quorate_router::map_sync::MetaGroupSync;
@@ -28,7 +28,7 @@ use quorate_router::scan::REMOTE_SCANS_MAX;
 use quorate_router::validate::RequestRules;
 use quorate_state_machine::{Map, SessionIdGenerator, SessionKey};
 use quorate_storage::{Database, DeltaBudget, RecordLog};
-use quorate_transport::{LocalNode, StoredWatermarks, Transport, TransportConfig};
+use quorate_transport::{LocalNode, StoredPeerMarks, Transport, TransportConfig};
 use tokio::sync::mpsc;
 use tracing::warn;
 
@@ -56,7 +56,7 @@ impl Node {
         storage: NodeStorage,
     ) -> Result<RunningNode, Fatal> {
         let NodeStorage { sled, budget, records, log, recovered, stores, .. } = storage;
-        let NodeStorage { damaged, map, watermarks, promised, last_run, .. } = storage;
+        let NodeStorage { damaged, map, peer_marks, promised, last_run, .. } = storage;
         caught_up::record_join(&records, self.identity.joined_epoch())
             .map_err(|error| Fatal::from(&error))?;
         let members = |map: &ClusterMap| map.nodes.iter().filter(|node| !node.is_gone()).count();
@@ -73,9 +73,9 @@ impl Node {
         self.tls.follow_names(&map_cell);
         engine.clocks().set_awaits_reports(true);
         let (inbound, gossip_inbox) = self.build_inbound(&engine, &sled, &map_cell);
-        let watermarks = peer_watermarks::with_store(watermarks, records.clone());
+        let peer_marks = peer_marks::with_store(peer_marks, records.clone());
         self.cell.lifecycle.set_membership(MemberStanding::Unconfirmed);
-        let transport = self.start_transport(&formed, nodes, watermarks, &inbound)?;
+        let transport = self.start_transport(&formed, nodes, peer_marks, &inbound)?;
         if let Some(map) = map_cell.get() {
             transport.set_map(map.epoch(), map.cluster_version());
         }
@@ -189,7 +189,7 @@ impl Node {
         &self,
         formed: &ClusterIdentity,
         nodes: usize,
-        watermarks: StoredWatermarks,
+        peer_marks: StoredPeerMarks,
         inbound: &Arc<EngineInbound>,
     ) -> Result<Transport, Fatal> {
         let map = inbound.map.get();
@@ -211,7 +211,7 @@ impl Node {
             credentials: self.credentials.clone(),
         };
         let _entered = self.peers.enter();
-        Transport::start(config, local, &targets, watermarks, inbound.clone()).map_err(Fatal::Bug)
+        Transport::start(config, local, &targets, peer_marks, inbound.clone()).map_err(Fatal::Bug)
     }
 
     fn build_context(
@@ -230,7 +230,7 @@ impl Node {
             engine: inbound.engine.clone(),
             map: inbound.map.clone(),
             map_sync: Arc::new(MetaGroupSync::default()),
-            append_turns: AppendTurns::default(),
+            append_cursors: AppendCursors::default(),
             connections: Connections::new(
                 // Peers check only the secret of a request. A node that may be out must not act on
                 // their data or responses, so it calls only those that have accepted it.

@@ -111,8 +111,14 @@ impl Node {
         RunningNode { node_ctx, transport, records, database, .. }: &RunningNode,
     ) {
         let (metrics, service) = (self.metrics.clone(), self.peer_service.clone());
-        let eventual = self.crdt_replica.clone();
-        tokio::spawn(gauges::run(node_ctx.clone(), metrics, transport.clone(), service, eventual));
+        let crdt_replica = self.crdt_replica.clone();
+        tokio::spawn(gauges::run(
+            node_ctx.clone(),
+            metrics,
+            transport.clone(),
+            service,
+            crdt_replica,
+        ));
         self.run_until_stopped(quorate_router::time::keep_witnesses(node_ctx.clone()));
         let swapper = self.controller.keyspace_swapper();
         self.run_until_stopped(quorate_service::backup::upkeep::run(node_ctx.clone(), swapper));

@@ -18,7 +18,7 @@ use quorate_router::node_context::duration;
 use quorate_service::health::PeerSource;
 use quorate_storage::{Disk, DiskLevel, Installer};
 use quorate_transport::{
-    CopyPace, Inbound, Lane, PeerHello, SnapshotHeader, SnapshotSink, Transport,
+    CopyPace, Inbound, LinkKind, PeerHello, SnapshotHeader, SnapshotSink, Transport,
 };
 use tokio::sync::{mpsc, oneshot};
 use tracing::{debug, error, info};
@@ -100,7 +100,7 @@ impl Inbound for EngineInbound {
         self.lifecycle.enter(NodePhase::StorageFailed, reason);
     }
 
-    fn deliver(&self, from: NodeId, _lane: Lane, mut messages: Vec<Envelope>) {
+    fn deliver(&self, from: NodeId, _lane: LinkKind, mut messages: Vec<Envelope>) {
         // Its votes could give a majority to nodes that do not know yet that they are out.
         if self.lifecycle.is_out() {
             return;
@@ -362,7 +362,7 @@ mod tests {
             let message = Message::Heartbeat { session, commit, timing };
             let (from, to, term) = (replica(from), replica(1), Term(1));
             let envelope = Envelope { group: GroupId(1), from, to, term, message };
-            incoming.deliver(from.node, Lane::Control, vec![envelope]);
+            incoming.deliver(from.node, LinkKind::Control, vec![envelope]);
         };
         metrics.peer(2).connected.set(1);
         assert_eq!(offset_of(2), None, "a connection does not report the clock");

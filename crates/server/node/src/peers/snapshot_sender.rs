@@ -73,16 +73,16 @@ impl SnapshotSender {
     /// Lets the meta group's small snapshot go first. A peer receives one snapshot at a time, and a
     /// shard's can take hours.
     async fn wait_for_meta_move(&self, group: GroupId, to: NodeId) {
-        let is_its_turn = |map: &ClusterMap| {
+        let may_start = |map: &ClusterMap| {
             group == META
                 || map
                     .move_of(META.0)
                     .is_none_or(|replica_move| moves::endpoints(map, replica_move).1 != to.0)
         };
         let mut maps = self.node_ctx.map.watch();
-        let turn = maps.wait_for(|map| map.as_ref().is_none_or(|map| is_its_turn(map.proto())));
+        let allowed = maps.wait_for(|map| map.as_ref().is_none_or(|map| may_start(map.proto())));
         // The meta group's move may itself be stuck.
-        let _ = tokio::time::timeout(META_WAIT, turn).await;
+        let _ = tokio::time::timeout(META_WAIT, allowed).await;
     }
 
     /// Takes a checkpoint if the log is too long to leave time for throttling.
@@ -159,7 +159,7 @@ async fn send_snapshot(
     request: &quorate_raft::SnapshotSend,
 ) -> Result<u64, String> {
     let (engine, transport) = (&sender.node_ctx.engine, &sender.transport);
-    // Before its turn, so that the moves of many small replicas wait at the same time.
+    // Before it has a permit, so that the moves of many small replicas wait at the same time.
     if group != META
         && let Some(shard) = engine.shards().get(group)
         && !shard.members().is_voter(request.to.id)
@@ -168,7 +168,7 @@ async fn send_snapshot(
         let _ = tokio::time::timeout(CHECKPOINT_WAIT, shard.checkpoint()).await;
     }
     sender.wait_for_meta_move(group, request.to.node).await;
-    let turn =
+    let permit =
         transport.snapshot_permit(request.to.node).await.map_err(|error| error.to_string())?;
     let shard = engine.shards().get(group).ok_or("the replica was removed")?;
     if is_repair(request.session) {
@@ -198,7 +198,7 @@ async fn send_snapshot(
     };
     let chunks =
         SnapshotTransfer { sender: sender.clone(), chunks: Chunks { source, shard }, sent: 0 };
-    turn.send(&header, chunks).await.map_err(|error| error.to_string())
+    permit.send(&header, chunks).await.map_err(|error| error.to_string())
 }
 
 /// Reads a checkpoint in chunks.

@@ -43,7 +43,7 @@ pub enum WriteAction {
         /// The time to live; 0 = none.
         ttl_ms: u64,
         /// Without a session, selects the lane. Set when the write is first routed.
-        turn: Option<u32>,
+        cursor: Option<u32>,
     },
     /// Settles the write of this key that has the command's session and sequence. The key of an
     /// append is empty, or the tail of its lane.
@@ -77,7 +77,7 @@ pub struct WriteOptions {
 impl WriteOptions {
     /// The bytes that count towards the node's memory limits while the write is in flight.
     #[must_use]
-    pub fn held_bytes(&self) -> u64 {
+    pub fn reserved_bytes(&self) -> u64 {
         if self.method == Method::Cancel { 0 } else { self.request_bytes as u64 }
     }
 

@@ -113,8 +113,8 @@ impl WriteCommand {
             let name = if it.id.is_empty() { it.idempotency_key.as_bytes() } else { &it.id[..] };
             Lane::for_write(name, it.sequence, keyspace.lanes)
         });
-        let turn = match &mut self.action {
-            WriteAction::Append { turn, .. } if of_session.is_none() => turn,
+        let cursor = match &mut self.action {
+            WriteAction::Append { cursor, .. } if of_session.is_none() => cursor,
             WriteAction::Append { .. } => return of_session,
             WriteAction::Cancel(key) if key.is_empty() || is_tail(key) => return of_session,
             WriteAction::Cancel(_) | WriteAction::Operations(_) => return None,
@@ -125,11 +125,11 @@ impl WriteCommand {
             && let Some(shard) = map.shard(hint.shard).filter(|it| it.keyspace == keyspace.id)
         {
             // Any shard of the lane selects it, so the hint holds while the lane splits.
-            *turn = Lane::of_key(&shard.start).map(|lane| lane.0);
+            *cursor = Lane::of_key(&shard.start).map(|lane| lane.0);
             hint.shard = 0;
         }
-        let turn = turn.get_or_insert_with(|| node_ctx.append_turns.next(map, keyspace.id));
-        turn.checked_rem(keyspace.lanes).map(Lane)
+        let cursor = cursor.get_or_insert_with(|| node_ctx.append_cursors.next(map, keyspace.id));
+        cursor.checked_rem(keyspace.lanes).map(Lane)
     }
 
     /// Only appends store values in a round-robin keyspace, so none can overwrite a key.

@@ -214,7 +214,7 @@ impl Forward for ValidatedWrite {
         // The stream is much cheaper than an RPC per write, and preserves order. A large write that
         // needs no order gets its own RPC, so that it does not block small ones. So does one that
         // has met an intent or has a guard, because it could not wait in the stream.
-        let is_small = self.options.held_bytes() <= SMALL_BYTES;
+        let is_small = self.options.reserved_bytes() <= SMALL_BYTES;
         let may_wait = self.was_blocked() || self.options.guards.is_some();
         if is_ordered || (is_small && !may_wait) { self.to_request() } else { None }
     }

@@ -63,7 +63,7 @@ impl<R: MethodRequest + RequiredPermissions> RequestInfo for CrdtRequest<R> {
         OutcomeScope::of_method(self.method())
     }
 
-    fn held_bytes(&self) -> u64 {
+    fn reserved_bytes(&self) -> u64 {
         // A listing holds its page while it waits for further shards.
         let page = if self.method() == Method::ListKeys { CRDT_PAGE_BYTES } else { 0 };
         self.bytes.max(page) as u64

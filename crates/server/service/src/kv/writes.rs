@@ -191,7 +191,7 @@ impl WriteRequest for v1::AppendRequest {
     fn into_command(self) -> WriteCommand {
         let options = options!(self, None);
         let (ttl_ms, invalid) = convert_ttl(self.ttl);
-        let action = WriteAction::Append { value: self.value, ttl_ms, turn: None };
+        let action = WriteAction::Append { value: self.value, ttl_ms, cursor: None };
         WriteCommand::new(action, options).with_invalid(invalid)
     }
 
@@ -254,8 +254,8 @@ impl<R: WriteRequest> RequestInfo for ConvertedWrite<R> {
         self.0.outcome_scope()
     }
 
-    fn held_bytes(&self) -> u64 {
-        self.0.options.held_bytes()
+    fn reserved_bytes(&self) -> u64 {
+        self.0.options.reserved_bytes()
     }
 
     fn charged_bytes(&self) -> usize {

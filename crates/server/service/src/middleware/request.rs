@@ -25,7 +25,7 @@ pub trait RequestInfo {
     fn outcome_scope(&self) -> OutcomeScope;
 
     /// The bytes that count towards the node's memory limit while the request is in flight.
-    fn held_bytes(&self) -> u64;
+    fn reserved_bytes(&self) -> u64;
 
     /// The size of the whole request, which counts towards the caller's rate limit.
     fn charged_bytes(&self) -> usize;
@@ -51,7 +51,7 @@ impl<R: MethodRequest + RequiredPermissions> RequestInfo for R {
         OutcomeScope::of_method(<R as MethodRequest>::METHOD)
     }
 
-    fn held_bytes(&self) -> u64 {
+    fn reserved_bytes(&self) -> u64 {
         match <R as MethodRequest>::METHOD {
             Method::MultiGet | Method::Import => self.encoded_len() as u64,
             Method::AcquireLock | Method::ObserveLock => self.encoded_len() as u64 + WAITER_BYTES,

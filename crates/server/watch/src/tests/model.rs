@@ -10,10 +10,10 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::{codec, event, group_key, range};
+use super::{codec, cohort_key, event, range};
 use crate::batch::Batch;
+use crate::cohort::{Cohorts, Member};
 use crate::feed::{Feed, Subscription};
-use crate::group::{Groups, Member};
 use crate::keys::Span;
 use crate::merge::{Merge, RESPONSE_BYTES_MAX};
 use crate::page::{Event, PAGE_BYTES_MIN, Page, Position};
@@ -47,7 +47,7 @@ struct World {
     shards: Vec<Shard>,
     watched: Span,
     ordered: bool,
-    groups: Groups,
+    cohorts: Cohorts,
     watchers: Vec<Watcher>,
 }
 
@@ -65,10 +65,10 @@ impl World {
             (AFTER + 1..=UNTIL).contains(&at.time) && watched.keys.contains(&at.key)
         };
         let unsent: BTreeSet<_> = history.iter().map(Position::of).filter(is_wanted).collect();
-        let groups = Groups::new(RingBudget::new(1 << rng.random_range(10..28)));
+        let cohorts = Cohorts::new(RingBudget::new(1 << rng.random_range(10..28)));
         let watchers = (0..=seed % 3).map(|_| Watcher {
             merge: Merge::new(Bookmark::after(AFTER), ordered, UNTIL),
-            member: groups.join(group_key(Vec::new(), ordered)),
+            member: cohorts.join(cohort_key(Vec::new(), ordered)),
             unsent: unsent.clone(),
             progress: 0,
         });
@@ -76,7 +76,7 @@ impl World {
         let mut world = Self {
             budget: RingBudget::new(1 << rng.random_range(10..28)),
             shards: Vec::new(),
-            groups,
+            cohorts,
             watchers,
             rng,
             history,
@@ -102,8 +102,8 @@ impl World {
     fn follow_map(&mut self, w: usize) {
         let watched = |it: &Shard| Some((it.id, it.span.intersection(&self.watched)?));
         let shards: Vec<_> = self.shards.iter().filter_map(watched).collect();
-        let key = group_key(shards.iter().map(|it| it.0).collect(), self.ordered);
-        self.watchers[w].member = self.groups.join(key);
+        let key = cohort_key(shards.iter().map(|it| it.0).collect(), self.ordered);
+        self.watchers[w].member = self.cohorts.join(key);
         self.watchers[w].merge.set_shards(shards).unwrap();
     }
 
@@ -224,7 +224,7 @@ impl World {
             2 | 3 => self.join(i),
             4 => {
                 self.shards[i].feed.sweep();
-                self.groups.sweep();
+                self.cohorts.sweep();
             }
             5..25 => self.pump(i),
             _ if !self.rng.random_bool(read_chance) => {}
@@ -253,7 +253,7 @@ fn run(resume_chance: f64, read_chance: f64) {
             assert_eq!((watcher.unsent.len(), watcher.progress), (0, UNTIL));
         }
         world.shards.clear();
-        assert_eq!((world.budget.used(), world.groups.budget.used()), (0, 0));
+        assert_eq!((world.budget.used(), world.cohorts.budget.used()), (0, 0));
     }
 }
 

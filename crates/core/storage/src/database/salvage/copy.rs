@@ -45,8 +45,8 @@ pub(super) fn write(
         let is_damaged = copier.copy(tree, &database.tree(&tree.name)?)?;
         tree.is_damaged |= is_damaged;
     }
-    // The new file must not look older than the watermark.
-    database.0.watermark.continue_from(survey.syncs, &database.0.db);
+    // The new file must not look older than the mark.
+    database.0.sync_mark.continue_from(survey.syncs, &database.0.db);
     database.sync()?;
     database.check_blobs()
 }

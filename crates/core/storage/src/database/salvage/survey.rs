@@ -12,7 +12,7 @@ use super::mend;
 use super::page::{DEFAULT_LEAF, DEFAULT_ROOT, Fragment, Node, PageTable, is_well_formed};
 use super::side_files::Snapshot;
 use crate::database::SEGMENT_BYTES;
-use crate::database::loss::SyncWatermark;
+use crate::database::loss::SyncMark;
 use crate::database::segments::{
     Header, Kind, MESSAGE_HEADER_BYTES_MAX, SEGMENT, SEGMENT_HEADER_BYTES, segment_header,
 };
@@ -166,7 +166,7 @@ impl Survey {
 
     fn has_all_syncs(&self, file: &SledFile) -> Result<bool> {
         let rows = Node::load(file, &self.pages, &[], DEFAULT_LEAF)?.unwrap_or_default().rows;
-        Ok(SyncWatermark::count_in(&rows) >= self.syncs)
+        Ok(SyncMark::count_in(&rows) >= self.syncs)
     }
 
     fn find_used_segments(&mut self) {

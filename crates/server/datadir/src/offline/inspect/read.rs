@@ -23,7 +23,7 @@ use super::journals::Journal;
 use super::keyspaces::{self, Keyspace};
 use super::report::{Group, LogSummary, Member, Problem, ProblemKind, Report};
 use super::transactions::PendingRows;
-use crate::{IdentityRecord, MAP_RECORD, peer_watermarks};
+use crate::{IdentityRecord, MAP_RECORD, peer_marks};
 
 /// A minimal delta budget. Replaying the log of a CRDT shard may exceed it.
 const BUDGET_BYTES: u64 = 1 << 20;
@@ -360,7 +360,7 @@ impl Inspector<'_> {
         let read = attempt(|| -> Result<_, StorageError> {
             let records = NodeRecords::open(database)?;
             let last_run = scrub::last_run(&records)?;
-            if let Err(message) = peer_watermarks::load(&records)? {
+            if let Err(message) = peer_marks::load(&records)? {
                 wrong.push((ProblemKind::Damaged, message));
             }
             Ok((last_run, records.get(MAP_RECORD)?))

@@ -184,11 +184,11 @@ impl<'a> Waiter<'a> {
         Self { lock, lease, counts, wake, may_return: false }
     }
 
-    /// Waits until `is_turn` holds, for the end of the leadership, or at most `until`.
-    async fn wait(&self, until: Instant, is_turn: impl Fn(&LockState) -> bool) {
+    /// Waits until `is_ready` holds, for the end of the leadership, or at most `until`.
+    async fn wait(&self, until: Instant, is_ready: impl Fn(&LockState) -> bool) {
         let is_over = || {
             let state = self.lock.state.borrow();
-            state.is_closed || is_turn(&state)
+            state.is_closed || is_ready(&state)
         };
         loop {
             let woken = self.wake.notified();

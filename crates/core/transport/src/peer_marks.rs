@@ -1,10 +1,10 @@
-//! Persistent watermarks of peers, which detect a data directory restored from an older copy.
+//! Persistent marks of peers, which detect a data directory restored from an older copy.
 //!
-//! Such a directory has lost votes and acknowledgements that other nodes rely on. A watermark holds
+//! Such a directory has lost votes and acknowledgements that other nodes rely on. A mark holds
 //! two numbers that reveal this. The boot counter grows with each process start. The log sequence
 //! grows with each vote or append: a copy taken during boot 6 starts as boot 7, which looks new,
 //! but its log is shorter than boot 6 later reported. A node syncs both before reporting them, so
-//! no crash can put its next process behind the watermark.
+//! no crash can put its next process behind the mark.
 //!
 //! # Durability
 //!
@@ -57,9 +57,9 @@ impl fmt::Display for StartId {
     }
 }
 
-/// The watermark of one incarnation: the most that its processes have reported.
+/// The mark of one incarnation: the most that its processes have reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PeerWatermark {
+pub struct PeerMark {
     /// The boot counter of the last accepted process.
     pub boot_counter: u64,
     /// The start id of that process.
@@ -68,26 +68,26 @@ pub struct PeerWatermark {
     pub log_sequence: u64,
 }
 
-/// The watermarks of all past and present peers, by incarnation.
-pub type WatermarkMap = BTreeMap<Incarnation, PeerWatermark>;
+/// The marks of all past and present peers, by incarnation.
+pub type PeerMarkMap = BTreeMap<Incarnation, PeerMark>;
 
-/// Durable storage for watermarks.
-pub trait WatermarkStore: Send + Sync + 'static {
-    /// Durably replaces the stored watermarks. May block, and must exit the process on failure.
-    fn save(&self, watermarks: &WatermarkMap);
+/// Durable storage for marks.
+pub trait PeerMarkStore: Send + Sync + 'static {
+    /// Durably replaces the stored marks. May block, and must exit the process on failure.
+    fn save(&self, peer_marks: &PeerMarkMap);
 }
 
-/// The watermarks loaded at startup, and their storage.
-pub struct StoredWatermarks {
-    /// The watermarks that the previous process stored.
-    pub watermarks: WatermarkMap,
+/// The marks loaded at startup, and their storage.
+pub struct StoredPeerMarks {
+    /// The marks that the previous process stored.
+    pub peer_marks: PeerMarkMap,
     /// Persists later changes.
-    pub store: Arc<dyn WatermarkStore>,
+    pub store: Arc<dyn PeerMarkStore>,
 }
 
-/// The current watermarks, and the thread that persists them.
-pub(super) struct PeerWatermarks {
-    inner: Mutex<WatermarkState>,
+/// The current marks, and the thread that persists them.
+pub(super) struct PeerMarks {
+    inner: Mutex<MarkState>,
     changed: Condvar,
     /// The last durable version, or [`CLOSED`] after shutdown.
     saved: watch::Sender<u64>,
@@ -98,8 +98,8 @@ pub(super) struct PeerWatermarks {
 const CLOSED: u64 = u64::MAX;
 
 #[derive(Default)]
-struct WatermarkState {
-    watermarks: WatermarkMap,
+struct MarkState {
+    peer_marks: PeerMarkMap,
     /// Incremented by each change.
     version: u64,
     /// The version at which an accepted process last changed.
@@ -111,48 +111,48 @@ struct WatermarkState {
     closing: bool,
 }
 
-impl WatermarkState {
+impl MarkState {
     fn mark_dirty(&mut self) {
         self.version += 1;
         self.dirty_since.get_or_insert_with(Instant::now);
     }
 }
 
-impl PeerWatermarks {
+impl PeerMarks {
     /// Starts the writer thread.
     ///
     /// # Errors
     /// The thread cannot be spawned.
-    pub fn start(stored: StoredWatermarks) -> Result<Arc<Self>, String> {
-        let StoredWatermarks { watermarks, store } = stored;
-        let watermarks = Arc::new(Self {
-            inner: Mutex::new(WatermarkState { watermarks, ..WatermarkState::default() }),
+    pub fn start(stored: StoredPeerMarks) -> Result<Arc<Self>, String> {
+        let StoredPeerMarks { peer_marks, store } = stored;
+        let peer_marks = Arc::new(Self {
+            inner: Mutex::new(MarkState { peer_marks, ..MarkState::default() }),
             changed: Condvar::new(),
             saved: watch::Sender::new(0),
             thread: Mutex::default(),
         });
-        let saver = Arc::clone(&watermarks);
+        let saver = Arc::clone(&peer_marks);
         let thread = std::thread::Builder::new()
             .name("peer-memory".to_owned())
             .spawn(move || saver.run(&*store))
             .map_err(|error| format!("cannot start a thread: {error}"))?;
-        *watermarks.thread.lock() = Some(thread);
-        Ok(watermarks)
+        *peer_marks.thread.lock() = Some(thread);
+        Ok(peer_marks)
     }
 
-    /// Returns the watermark of an incarnation.
-    pub fn get(&self, incarnation: Incarnation) -> Option<PeerWatermark> {
-        self.inner.lock().watermarks.get(&incarnation).copied()
+    /// Returns the mark of an incarnation.
+    pub fn get(&self, incarnation: Incarnation) -> Option<PeerMark> {
+        self.inner.lock().peer_marks.get(&incarnation).copied()
     }
 
-    /// Records an accepted process, which is either the recorded one or not behind the watermark.
-    pub fn record_accepted(&self, incarnation: Incarnation, watermark: PeerWatermark) {
+    /// Records an accepted process, which is either the recorded one or not behind the mark.
+    pub fn record_accepted(&self, incarnation: Incarnation, peer_mark: PeerMark) {
         let mut inner = self.inner.lock();
-        let stored = inner.watermarks.entry(incarnation).or_default();
+        let stored = inner.peer_marks.entry(incarnation).or_default();
         let before = *stored;
-        stored.boot_counter = before.boot_counter.max(watermark.boot_counter);
-        stored.start = watermark.start;
-        stored.log_sequence = before.log_sequence.max(watermark.log_sequence);
+        stored.boot_counter = before.boot_counter.max(peer_mark.boot_counter);
+        stored.start = peer_mark.start;
+        stored.log_sequence = before.log_sequence.max(peer_mark.log_sequence);
         let after = *stored;
         if after != before {
             inner.mark_dirty();
@@ -163,10 +163,10 @@ impl PeerWatermarks {
         }
     }
 
-    /// Replaces the watermark of a clone with that of the original, even if that lowers it.
-    pub fn overwrite(&self, incarnation: Incarnation, original: PeerWatermark) {
+    /// Replaces the mark of a clone with that of the original, even if that lowers it.
+    pub fn overwrite(&self, incarnation: Incarnation, original: PeerMark) {
         let mut inner = self.inner.lock();
-        inner.watermarks.insert(incarnation, original);
+        inner.peer_marks.insert(incarnation, original);
         inner.mark_dirty();
         inner.process_version = inner.version;
         inner.urgent_version = inner.version;
@@ -176,7 +176,7 @@ impl PeerWatermarks {
     /// Raises the log sequence, if `start` is the last accepted process.
     pub fn record_sequence(&self, incarnation: Incarnation, start: StartId, log_sequence: u64) {
         let mut inner = self.inner.lock();
-        match inner.watermarks.get_mut(&incarnation) {
+        match inner.peer_marks.get_mut(&incarnation) {
             Some(known) if known.start == start && known.log_sequence < log_sequence => {
                 known.log_sequence = log_sequence;
             }
@@ -234,11 +234,11 @@ impl PeerWatermarks {
         self.changed.notify_one();
     }
 
-    fn run(&self, store: &dyn WatermarkStore) {
+    fn run(&self, store: &dyn PeerMarkStore) {
         loop {
-            let (version, watermarks, closing) = self.wait_until_due();
-            if let Some(watermarks) = watermarks {
-                store.save(&watermarks);
+            let (version, peer_marks, closing) = self.wait_until_due();
+            if let Some(peer_marks) = peer_marks {
+                store.save(&peer_marks);
                 self.saved.send_replace(version);
             }
             if closing {
@@ -248,11 +248,11 @@ impl PeerWatermarks {
         }
     }
 
-    /// Blocks until a save is due. Returns the version, the watermarks if they have changed, and
+    /// Blocks until a save is due. Returns the version, the marks if they have changed, and
     /// whether to stop afterwards.
-    fn wait_until_due(&self) -> (u64, Option<WatermarkMap>, bool) {
+    fn wait_until_due(&self) -> (u64, Option<PeerMarkMap>, bool) {
         let mut inner = self.inner.lock();
-        let due = |inner: &WatermarkState| match inner.dirty_since {
+        let due = |inner: &MarkState| match inner.dirty_since {
             Some(_) if inner.urgent_version > *self.saved.borrow() => Some(Instant::now()),
             Some(since) => Some(since + SAVE_INTERVAL),
             None => None,
@@ -265,7 +265,7 @@ impl PeerWatermarks {
             }
         }
         let dirty = inner.dirty_since.take().is_some();
-        (inner.version, dirty.then(|| inner.watermarks.clone()), inner.closing)
+        (inner.version, dirty.then(|| inner.peer_marks.clone()), inner.closing)
     }
 }
 
@@ -277,80 +277,80 @@ mod tests {
 
     /// Records every save.
     #[derive(Default)]
-    struct RecordingStore(Mutex<Vec<WatermarkMap>>);
+    struct RecordingStore(Mutex<Vec<PeerMarkMap>>);
 
-    impl WatermarkStore for RecordingStore {
-        fn save(&self, watermarks: &WatermarkMap) {
-            self.0.lock().push(watermarks.clone());
+    impl PeerMarkStore for RecordingStore {
+        fn save(&self, peer_marks: &PeerMarkMap) {
+            self.0.lock().push(peer_marks.clone());
         }
     }
 
-    fn watermarks() -> (Arc<RecordingStore>, Arc<PeerWatermarks>) {
+    fn peer_marks() -> (Arc<RecordingStore>, Arc<PeerMarks>) {
         let kept = Arc::new(RecordingStore::default());
-        let store: Arc<dyn WatermarkStore> = kept.clone();
-        let stored = StoredWatermarks { watermarks: WatermarkMap::default(), store };
-        (kept, PeerWatermarks::start(stored).unwrap())
+        let store: Arc<dyn PeerMarkStore> = kept.clone();
+        let stored = StoredPeerMarks { peer_marks: PeerMarkMap::default(), store };
+        (kept, PeerMarks::start(stored).unwrap())
     }
 
-    fn watermark(boot_counter: u64, start: u64, log_sequence: u64) -> PeerWatermark {
-        PeerWatermark { boot_counter, start: StartId(start), log_sequence }
+    fn peer_mark(boot_counter: u64, start: u64, log_sequence: u64) -> PeerMark {
+        PeerMark { boot_counter, start: StartId(start), log_sequence }
     }
 
     #[tokio::test]
     async fn a_process_is_durable_when_it_was_waited_for() {
-        let (kept, watermarks) = watermarks();
-        watermarks.record_accepted(PEER, watermark(3, 1, 50));
-        assert!(watermarks.processes_saved().await);
-        assert_eq!(kept.0.lock().last().unwrap()[&PEER], watermark(3, 1, 50));
+        let (kept, peer_marks) = peer_marks();
+        peer_marks.record_accepted(PEER, peer_mark(3, 1, 50));
+        assert!(peer_marks.processes_saved().await);
+        assert_eq!(kept.0.lock().last().unwrap()[&PEER], peer_mark(3, 1, 50));
         // The same one again costs no write.
         let writes = kept.0.lock().len();
-        watermarks.record_accepted(PEER, watermark(3, 1, 50));
-        assert!(watermarks.processes_saved().await);
+        peer_marks.record_accepted(PEER, peer_mark(3, 1, 50));
+        assert!(peer_marks.processes_saved().await);
         assert_eq!(kept.0.lock().len(), writes);
-        watermarks.close();
+        peer_marks.close();
     }
 
     #[tokio::test]
     async fn sequences_only_rise_and_are_saved_together() {
-        let (kept, watermarks) = watermarks();
-        watermarks.record_accepted(PEER, watermark(3, 1, 50));
-        assert!(watermarks.all_saved().await);
+        let (kept, peer_marks) = peer_marks();
+        peer_marks.record_accepted(PEER, peer_mark(3, 1, 50));
+        assert!(peer_marks.all_saved().await);
         for sequence in (51..5_000).chain([60]) {
-            watermarks.record_sequence(PEER, StartId(1), sequence);
+            peer_marks.record_sequence(PEER, StartId(1), sequence);
         }
         // Reports from other processes are ignored.
-        watermarks.record_sequence(PEER, StartId(2), 9_999);
-        watermarks.record_sequence(Incarnation(8), StartId(1), 9_999);
-        assert_eq!(watermarks.get(PEER), Some(watermark(3, 1, 4_999)));
-        watermarks.close();
+        peer_marks.record_sequence(PEER, StartId(2), 9_999);
+        peer_marks.record_sequence(Incarnation(8), StartId(1), 9_999);
+        assert_eq!(peer_marks.get(PEER), Some(peer_mark(3, 1, 4_999)));
+        peer_marks.close();
         let kept = kept.0.lock();
-        assert_eq!(kept.last().unwrap(), &WatermarkMap::from([(PEER, watermark(3, 1, 4_999))]));
+        assert_eq!(kept.last().unwrap(), &PeerMarkMap::from([(PEER, peer_mark(3, 1, 4_999))]));
         // One for the process, one at the end, and one for each second that this took.
         assert!(kept.len() < 20, "{} writes", kept.len());
     }
 
     #[tokio::test]
     async fn a_told_sequence_is_saved_by_itself() {
-        let (kept, watermarks) = watermarks();
-        watermarks.record_accepted(PEER, watermark(1, 1, 1));
-        assert!(watermarks.all_saved().await);
-        watermarks.record_sequence(PEER, StartId(1), 2);
-        let mut saved = watermarks.saved.subscribe();
-        let version = watermarks.inner.lock().version;
+        let (kept, peer_marks) = peer_marks();
+        peer_marks.record_accepted(PEER, peer_mark(1, 1, 1));
+        assert!(peer_marks.all_saved().await);
+        peer_marks.record_sequence(PEER, StartId(1), 2);
+        let mut saved = peer_marks.saved.subscribe();
+        let version = peer_marks.inner.lock().version;
         saved.wait_for(|saved| *saved >= version).await.unwrap();
-        assert_eq!(kept.0.lock().last().unwrap()[&PEER], watermark(1, 1, 2));
-        watermarks.close();
+        assert_eq!(kept.0.lock().last().unwrap()[&PEER], peer_mark(1, 1, 2));
+        peer_marks.close();
     }
 
     #[tokio::test]
     async fn nothing_is_saved_after_the_end() {
-        let (kept, watermarks) = watermarks();
-        watermarks.record_accepted(PEER, watermark(1, 1, 1));
-        watermarks.close();
+        let (kept, peer_marks) = peer_marks();
+        peer_marks.record_accepted(PEER, peer_mark(1, 1, 1));
+        peer_marks.close();
         let writes = kept.0.lock().len();
         assert_eq!(writes, 1);
-        watermarks.record_accepted(PEER, watermark(2, 2, 2));
-        assert!(!watermarks.all_saved().await, "no caller waits forever");
+        peer_marks.record_accepted(PEER, peer_mark(2, 2, 2));
+        assert!(!peer_marks.all_saved().await, "no caller waits forever");
         assert_eq!(kept.0.lock().len(), writes);
     }
 }

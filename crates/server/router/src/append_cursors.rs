@@ -8,16 +8,16 @@ use quorate_proto::v1::ClusterMap;
 /// A counter for each keyspace. With a shared one, appends that alternate between two keyspaces
 /// would use only every other lane.
 #[derive(Debug, Default)]
-pub struct AppendTurns(Mutex<BTreeMap<u32, u32>>);
+pub struct AppendCursors(Mutex<BTreeMap<u32, u32>>);
 
-impl AppendTurns {
+impl AppendCursors {
     /// Returns the keyspace's counter and advances it.
     pub(crate) fn next(&self, map: &ClusterMap, keyspace: u32) -> u32 {
-        let mut turns = self.0.lock();
-        if !turns.contains_key(&keyspace) {
-            turns.retain(|id, _| map.keyspace(*id).is_some());
+        let mut cursors = self.0.lock();
+        if !cursors.contains_key(&keyspace) {
+            cursors.retain(|id, _| map.keyspace(*id).is_some());
         }
-        let turn = turns.entry(keyspace).or_default();
-        std::mem::replace(turn, turn.wrapping_add(1))
+        let cursor = cursors.entry(keyspace).or_default();
+        std::mem::replace(cursor, cursor.wrapping_add(1))
     }
 }

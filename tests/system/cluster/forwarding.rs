@@ -157,7 +157,7 @@ async fn round(caller: &mut Caller) -> Vec<String> {
 }
 
 async fn assert_no_request_fails(nodes: u64, fault: Fault) {
-    if matches!(fault, Fault::SlowDisk { .. }) && !met("detours", Need::Fuse) {
+    if matches!(fault, Fault::SlowDisk { .. }) && !met("forwarding", Need::Fuse) {
         return;
     }
     slots::run_alone();

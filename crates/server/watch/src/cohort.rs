@@ -1,6 +1,6 @@
 //! Merges and encodes a change once for all watches that see the same events.
 //!
-//! Such watches form a *group*, which has a log of *steps*. A step is a run of encoded events and
+//! Such watches form a *cohort*, which has a log of *steps*. A step is a run of encoded events and
 //! the positions after it. A watch *follows* the log if it has sent exactly the events before some
 //! step. It then copies the steps and moves its cursors. At the end of the log, it merges whatever
 //! is new, and appends that as the next step.
@@ -29,7 +29,7 @@ const STALE_AFTER_MS: u64 = 1_000;
 
 /// All that determines the events of a watch, apart from its position.
 #[derive(Clone, PartialEq, Eq, Hash)]
-pub(crate) struct GroupKey {
+pub(crate) struct CohortKey {
     /// In the order of the cursors.
     pub shards: Vec<u64>,
     pub keys: KeyRange,
@@ -38,18 +38,18 @@ pub(crate) struct GroupKey {
     pub until: u64,
 }
 
-/// The groups of a node.
-pub(crate) struct Groups {
-    logs: Mutex<HashMap<GroupKey, Weak<Mutex<Log>>>>,
+/// The cohorts of a node.
+pub(crate) struct Cohorts {
+    logs: Mutex<HashMap<CohortKey, Weak<Mutex<Log>>>>,
     pub budget: Arc<RingBudget>,
 }
 
-impl Groups {
+impl Cohorts {
     pub fn new(budget: Arc<RingBudget>) -> Self {
         Self { logs: Mutex::default(), budget }
     }
 
-    pub fn join(&self, key: GroupKey) -> Member {
+    pub fn join(&self, key: CohortKey) -> Member {
         let (mut logs, previous) = (self.logs.lock(), key.previous);
         let known = logs.entry(key).or_default();
         let log = known
@@ -182,7 +182,7 @@ impl Log {
     }
 }
 
-/// One watch's use of its group. All calls must pass the same merge.
+/// One watch's use of its cohort. All calls must pass the same merge.
 pub(crate) struct Member {
     log: Arc<Mutex<Log>>,
     /// The number of its next step, while it follows the log.

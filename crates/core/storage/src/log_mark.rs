@@ -1,4 +1,4 @@
-//! The log watermark: the last sequence known to be durable, kept in the separate file `MARK`.
+//! The log mark: the last sequence known to be durable, kept in the separate file `MARK`.
 //!
 //! Without it, a log that lost its end would look like a valid shorter log. It is written about
 //! once a second and at clean shutdown.
@@ -29,7 +29,7 @@ const SLOT_BYTES: usize = 4096;
 const USED_BYTES: usize = 64;
 const COPY: &str = "MARK.copy";
 
-/// How often the watermark is written while the log grows.
+/// How often the mark is written while the log grows.
 pub const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The content of a slot.
@@ -63,7 +63,7 @@ pub(crate) struct Marked {
 
 /// An open `MARK` file.
 #[derive(Debug)]
-pub(crate) struct LogWatermark {
+pub(crate) struct LogMark {
     file: File,
     path: PathBuf,
     copy: Option<File>,
@@ -75,8 +75,8 @@ pub(crate) struct LogWatermark {
     syncs: Arc<SyncMonitor>,
 }
 
-impl LogWatermark {
-    /// Opens the watermark in the data directory `dir`, if it exists. Changes nothing.
+impl LogMark {
+    /// Opens the mark in the data directory `dir`, if it exists. Changes nothing.
     pub fn open(dir: &Path, syncs: Arc<SyncMonitor>) -> Result<Option<Self>> {
         let path = dir.join("MARK");
         let file = match File::options().read(true).write(true).open(&path) {
@@ -111,7 +111,7 @@ impl LogWatermark {
         Ok(Some(Self { file, path, copy, newest, closing, needs_new_file, written_at, syncs }))
     }
 
-    /// Creates the watermark of an empty log.
+    /// Creates the mark of an empty log.
     pub fn create(dir: &Path, backend: u8, syncs: Arc<SyncMonitor>) -> Result<Self> {
         Self::write_file(dir, Slot { generation: 1, sequence: 0, backend }, None, syncs)
     }
@@ -293,11 +293,11 @@ mod tests {
     use super::*;
     use crate::golden::assert_golden;
 
-    fn open(dir: &Path) -> Result<Option<LogWatermark>> {
-        LogWatermark::open(dir, Arc::default())
+    fn open(dir: &Path) -> Result<Option<LogMark>> {
+        LogMark::open(dir, Arc::default())
     }
 
-    fn reopen(dir: &Path) -> LogWatermark {
+    fn reopen(dir: &Path) -> LogMark {
         open(dir).unwrap().unwrap()
     }
 
@@ -305,7 +305,7 @@ mod tests {
     fn the_newest_slot_counts() {
         let dir = tempfile::tempdir().unwrap();
         assert!(open(dir.path()).unwrap().is_none());
-        let mut mark = LogWatermark::create(dir.path(), 2, Arc::default()).unwrap();
+        let mut mark = LogMark::create(dir.path(), 2, Arc::default()).unwrap();
         assert_eq!((reopen(dir.path()).sequence(), mark.backend()), (0, 2));
         for sequence in [3, 5, 900, 901] {
             mark.set(sequence).unwrap();
@@ -326,7 +326,7 @@ mod tests {
             (SLOT_BYTES, "01 7c586b39 03000000 01 00 02"),
         ];
         let dir = tempfile::tempdir().unwrap();
-        let mut mark = LogWatermark::create(dir.path(), 2, Arc::default()).unwrap();
+        let mut mark = LogMark::create(dir.path(), 2, Arc::default()).unwrap();
         mark.set(300).unwrap();
         let path = dir.path().join("MARK");
         let file = fs::read(&path).unwrap();
@@ -341,7 +341,7 @@ mod tests {
     #[test]
     fn a_newer_format_is_called_newer() {
         let dir = tempfile::tempdir().unwrap();
-        LogWatermark::create(dir.path(), 1, Arc::default()).unwrap();
+        LogMark::create(dir.path(), 1, Arc::default()).unwrap();
         let path = dir.path().join("MARK");
         let mut file = fs::read(&path).unwrap();
         let newer = codec::encode(FORMAT + 1, &(2u64, 0u64, 1u8, 0u8)).unwrap();
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn a_torn_slot_leaves_the_one_before() {
         let dir = tempfile::tempdir().unwrap();
-        let mut mark = LogWatermark::create(dir.path(), 1, Arc::default()).unwrap();
+        let mut mark = LogMark::create(dir.path(), 1, Arc::default()).unwrap();
         mark.set(7).unwrap();
         mark.set(8).unwrap();
         let path = dir.path().join("MARK");
@@ -377,7 +377,7 @@ mod tests {
     fn the_copy_stands_in_for_two_broken_slots_once_it_knows_a_record() {
         let dir = tempfile::tempdir().unwrap();
         let break_both = || fs::write(dir.path().join("MARK"), [0; 8192]).unwrap();
-        let mut mark = LogWatermark::create(dir.path(), 1, Arc::default()).unwrap();
+        let mut mark = LogMark::create(dir.path(), 1, Arc::default()).unwrap();
         break_both();
         assert!(open(dir.path()).unwrap_err().is_damage());
         mark.set(7).unwrap();
@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn the_closing_record_follows_the_slot_until_the_log_ends_before_it() {
         let dir = tempfile::tempdir().unwrap();
-        let mut mark = LogWatermark::create(dir.path(), 2, Arc::default()).unwrap();
+        let mut mark = LogMark::create(dir.path(), 2, Arc::default()).unwrap();
         let closing = ClosingRecord { sequence: 9, crc: 0xdead_beef, needed_from: 8 };
         mark.set_closed(closing).unwrap();
         let file = fs::read(dir.path().join("MARK")).unwrap();

@@ -15,72 +15,72 @@ use std::sync::Arc;
 use quorate_process::exit_on_storage_error;
 use quorate_proto::ids::Incarnation;
 use quorate_storage::{NodeRecords, StorageError};
-use quorate_transport::{PeerWatermark, StartId, StoredWatermarks, WatermarkMap, WatermarkStore};
+use quorate_transport::{PeerMark, PeerMarkMap, PeerMarkStore, StartId, StoredPeerMarks};
 
 const RECORD: &str = "peers";
 const FORMAT: u8 = 1;
 const ROW_BYTES: usize = 40;
 
-/// Loads the stored watermarks.
+/// Loads the stored marks.
 ///
 /// # Errors
 /// The outer error is a failed read. The inner error means that the record cannot be decoded.
-pub fn load(records: &NodeRecords) -> Result<Result<WatermarkMap, String>, StorageError> {
-    Ok(records.get(RECORD)?.map_or_else(|| Ok(WatermarkMap::default()), |bytes| decode(&bytes)))
+pub fn load(records: &NodeRecords) -> Result<Result<PeerMarkMap, String>, StorageError> {
+    Ok(records.get(RECORD)?.map_or_else(|| Ok(PeerMarkMap::default()), |bytes| decode(&bytes)))
 }
 
-/// Pairs loaded watermarks with a store that persists updates to them.
-pub fn with_store(watermarks: WatermarkMap, records: Arc<NodeRecords>) -> StoredWatermarks {
-    StoredWatermarks { watermarks, store: Arc::new(WatermarkRecord(records)) }
+/// Pairs loaded marks with a store that persists updates to them.
+pub fn with_store(peer_marks: PeerMarkMap, records: Arc<NodeRecords>) -> StoredPeerMarks {
+    StoredPeerMarks { peer_marks, store: Arc::new(PeerMarkRecord(records)) }
 }
 
-struct WatermarkRecord(Arc<NodeRecords>);
+struct PeerMarkRecord(Arc<NodeRecords>);
 
-impl WatermarkStore for WatermarkRecord {
-    fn save(&self, watermarks: &WatermarkMap) {
-        if let Err(error) = self.0.put(RECORD, &encode(watermarks)) {
+impl PeerMarkStore for PeerMarkRecord {
+    fn save(&self, peer_marks: &PeerMarkMap) {
+        if let Err(error) = self.0.put(RECORD, &encode(peer_marks)) {
             exit_on_storage_error(&error);
         }
     }
 }
 
-fn encode(watermarks: &WatermarkMap) -> Vec<u8> {
+fn encode(peer_marks: &PeerMarkMap) -> Vec<u8> {
     let mut bytes = vec![FORMAT];
-    for (incarnation, watermark) in watermarks {
+    for (incarnation, peer_mark) in peer_marks {
         bytes.extend(incarnation.to_bytes());
-        bytes.extend(watermark.boot_counter.to_be_bytes());
-        bytes.extend(watermark.start.0.to_be_bytes());
-        bytes.extend(watermark.log_sequence.to_be_bytes());
+        bytes.extend(peer_mark.boot_counter.to_be_bytes());
+        bytes.extend(peer_mark.start.0.to_be_bytes());
+        bytes.extend(peer_mark.log_sequence.to_be_bytes());
     }
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Result<WatermarkMap, String> {
+fn decode(bytes: &[u8]) -> Result<PeerMarkMap, String> {
     let Some((&FORMAT, rows)) = bytes.split_first() else {
         let format = bytes.first().copied().unwrap_or_default();
         return Err(format!(
-            "the peer watermark record has format {format}, this version reads {FORMAT}"
+            "the peer mark record has format {format}, this version reads {FORMAT}"
         ));
     };
     let whole = rows.chunks_exact(ROW_BYTES);
     if !whole.remainder().is_empty() {
         let bytes = rows.len();
         return Err(format!(
-            "the peer watermark record is damaged: expected rows of {ROW_BYTES} bytes, found \
+            "the peer mark record is damaged: expected rows of {ROW_BYTES} bytes, found \
              {bytes} bytes"
         ));
     }
     let number = |bytes: &[u8]| bytes.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-    let watermarks = whole.map(|row| {
+    let peer_marks = whole.map(|row| {
         let high = u128::from(number(&row[..8])) << 64;
-        let watermark = PeerWatermark {
+        let peer_mark = PeerMark {
             boot_counter: number(&row[16..24]),
             start: StartId(number(&row[24..32])),
             log_sequence: number(&row[32..]),
         };
-        (Incarnation(high | u128::from(number(&row[8..16]))), watermark)
+        (Incarnation(high | u128::from(number(&row[8..16]))), peer_mark)
     });
-    Ok(watermarks.collect())
+    Ok(peer_marks.collect())
 }
 
 #[cfg(test)]
@@ -90,12 +90,12 @@ mod tests {
     #[test]
     fn the_record_is_as_described() {
         let remembered =
-            |n| PeerWatermark { boot_counter: n, start: StartId(n + 1), log_sequence: n + 2 };
-        let watermarks = WatermarkMap::from([
+            |n| PeerMark { boot_counter: n, start: StartId(n + 1), log_sequence: n + 2 };
+        let peer_marks = PeerMarkMap::from([
             (Incarnation(0x0102 << 112 | 0x0f), remembered(0x20)),
             (Incarnation(u128::MAX), remembered(u64::MAX - 2)),
         ]);
-        let bytes = encode(&watermarks);
+        let bytes = encode(&peer_marks);
         assert_eq!((bytes.len(), bytes[0]), (81, 1));
         let first = concat!(
             "0102000000000000000000000000000f",
@@ -104,8 +104,8 @@ mod tests {
             "0000000000000022"
         );
         assert_eq!(hex::encode(&bytes[1..41]), first);
-        assert_eq!(decode(&bytes), Ok(watermarks));
-        assert_eq!(decode(&[FORMAT]), Ok(WatermarkMap::default()));
+        assert_eq!(decode(&bytes), Ok(peer_marks));
+        assert_eq!(decode(&[FORMAT]), Ok(PeerMarkMap::default()));
     }
 
     #[test]

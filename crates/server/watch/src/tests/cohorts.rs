@@ -5,9 +5,9 @@ use prost::Message;
 use quorate_proto::v1::{StoredValue, WatchResponse};
 use quorate_state_machine::LogTime;
 
-use super::{event, group_key, merge_of, page, times};
+use super::{cohort_key, event, merge_of, page, times};
 use crate::batch::Batch;
-use crate::group::{GroupKey, Groups, Member};
+use crate::cohort::{CohortKey, Cohorts, Member};
 use crate::merge::{Merge, RESPONSE_BYTES_MAX};
 use crate::page::{PAGE_BYTES_MAX, Page, Position};
 use crate::ring::RingBudget;
@@ -21,8 +21,8 @@ struct Watcher {
 
 impl Watcher {
     /// A watch of two shards that starts after time 1.
-    fn new(groups: &Groups) -> Self {
-        Self { merge: merge_of(2, 1, false), member: groups.join(group_key(vec![0, 1], false)) }
+    fn new(cohorts: &Cohorts) -> Self {
+        Self { merge: merge_of(2, 1, false), member: cohorts.join(cohort_key(vec![0, 1], false)) }
     }
 
     /// Reads a page of each shard, with events at the given times, and takes a batch.
@@ -42,12 +42,12 @@ impl Watcher {
 }
 
 /// Two watchers that follow the log.
-fn pair(budget: usize) -> (Groups, Watcher, Watcher) {
-    let groups = Groups::new(RingBudget::new(budget));
-    let [mut first, mut second] = [(); 2].map(|()| Watcher::new(&groups));
+fn pair(budget: usize) -> (Cohorts, Watcher, Watcher) {
+    let cohorts = Cohorts::new(RingBudget::new(budget));
+    let [mut first, mut second] = [(); 2].map(|()| Watcher::new(&cohorts));
     first.take();
     second.take();
-    (groups, first, second)
+    (cohorts, first, second)
 }
 
 fn buffers(batch: &Batch) -> Vec<*const u8> {
@@ -65,7 +65,7 @@ fn sent(batch: Batch) -> Vec<u64> {
 
 #[test]
 fn a_change_is_merged_and_encoded_once() {
-    let (_groups, mut first, mut second) = pair(BUDGET);
+    let (_cohorts, mut first, mut second) = pair(BUDGET);
     let batches = [first.read([&[2, 4], &[3]], 4), first.read([&[], &[5]], 5)];
     let copied = second.take();
     assert_eq!(buffers(&copied), batches.each_ref().map(buffers).concat());
@@ -79,9 +79,9 @@ fn a_change_is_merged_and_encoded_once() {
 
 #[test]
 fn a_newcomer_stops_at_the_end_of_the_log_and_then_follows_it() {
-    let (groups, mut first, _stalled) = pair(BUDGET);
+    let (cohorts, mut first, _stalled) = pair(BUDGET);
     first.read([&[2], &[3]], 3);
-    let mut newcomer = Watcher::new(&groups);
+    let mut newcomer = Watcher::new(&cohorts);
     assert_eq!(sent(newcomer.read([&[2, 4], &[3, 5]], 5)), [2, 3]);
     let merged = first.read([&[4], &[5]], 5);
     let copied = newcomer.take();
@@ -91,8 +91,8 @@ fn a_newcomer_stops_at_the_end_of_the_log_and_then_follows_it() {
 
 #[test]
 fn a_watch_that_is_past_the_log_neither_waits_nor_repeats() {
-    let (groups, mut first, _stalled) = pair(BUDGET);
-    let mut late = Watcher { merge: merge_of(2, 2, false), ..Watcher::new(&groups) };
+    let (cohorts, mut first, _stalled) = pair(BUDGET);
+    let mut late = Watcher { merge: merge_of(2, 2, false), ..Watcher::new(&cohorts) };
     assert_eq!(sent(late.read([&[3], &[]], 3)), [3]);
     assert_eq!(sent(first.read([&[2, 3], &[]], 3)), [2, 3]);
     assert!(sent(late.read([&[], &[]], 9)).is_empty());
@@ -102,10 +102,10 @@ fn a_watch_that_is_past_the_log_neither_waits_nor_repeats() {
 
 #[test]
 fn stalled_followers_do_not_keep_others_from_sharing() {
-    let (groups, _first, mut stalled) = pair(BUDGET);
+    let (cohorts, _first, mut stalled) = pair(BUDGET);
     let time = LogTime::from_millis(2_000).0;
     let [mut one, mut other] =
-        [(); 2].map(|()| Watcher { merge: merge_of(2, 5, false), ..Watcher::new(&groups) });
+        [(); 2].map(|()| Watcher { merge: merge_of(2, 5, false), ..Watcher::new(&cohorts) });
     one.read([&[time], &[]], time);
     other.read([&[time], &[]], time);
     let merged = one.read([&[time + 1], &[]], time + 1);
@@ -115,21 +115,21 @@ fn stalled_followers_do_not_keep_others_from_sharing() {
 
 #[test]
 fn a_stalled_follower_holds_no_memory_and_loses_nothing() {
-    let (groups, mut live, mut stalled) = pair(4 << 10);
+    let (cohorts, mut live, mut stalled) = pair(4 << 10);
     let all = Vec::from_iter(2..500);
     for &time in &all {
         assert_eq!(sent(live.read([&[time], &[]], time)), [time]);
-        assert!((1..=4 << 10).contains(&groups.budget.used()));
+        assert!((1..=4 << 10).contains(&cohorts.budget.used()));
     }
-    groups.sweep();
-    groups.sweep();
-    assert_eq!(groups.budget.used(), 0);
+    cohorts.sweep();
+    cohorts.sweep();
+    assert_eq!(cohorts.budget.used(), 0);
     assert_eq!(sent(stalled.read([&all, &[]], 499)), all);
 }
 
 #[test]
 fn a_follower_keeps_the_size_limit_of_responses() {
-    let (_groups, mut first, mut second) = pair(BUDGET);
+    let (_cohorts, mut first, mut second) = pair(BUDGET);
     let large = |time| Page { events: vec![event(time, "key", 600_000)], ..page(&[], time) };
     for time in [2, 3] {
         first.merge.push(0, large(time));
@@ -145,9 +145,9 @@ fn a_follower_keeps_the_size_limit_of_responses() {
 
 #[test]
 fn only_watches_that_ask_for_previous_values_get_them() {
-    let groups = Groups::new(RingBudget::new(BUDGET));
+    let cohorts = Cohorts::new(RingBudget::new(BUDGET));
     let mut watchers = [true, true, false, false].map(|previous| {
-        let member = groups.join(GroupKey { previous, ..group_key(vec![0, 1], false) });
+        let member = cohorts.join(CohortKey { previous, ..cohort_key(vec![0, 1], false) });
         (previous, Watcher { merge: merge_of(2, 1, false), member })
     });
     watchers.iter_mut().for_each(|(_, watcher)| _ = watcher.take());
