@@ -7,16 +7,20 @@ mod dispatch;
 mod failover;
 mod outcome;
 mod recovery;
+mod request;
 mod write_session;
 
+use std::any::Any;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::TryFutureExt;
+use futures::future::BoxFuture;
 use quorate_proto::limits::{DECODE_BYTES_MAX, REQUEST_BYTES_MAX};
 use quorate_proto::v1::{AckLevel, Reason};
 
+use self::request::{AnyRequest, Traits};
 use crate::attempt::AttemptError;
 use crate::error::{Detail, Result};
 use crate::inner::ClientInner;
@@ -58,6 +62,9 @@ pub(crate) struct CallOptions {
     pub deadline: Instant,
 }
 
+/// A response, and the node that gave it.
+type Responded = (Box<dyn Answer>, Option<Arc<Connection>>);
+
 /// The state of one call.
 struct Call<'a> {
     inner: &'a ClientInner,
@@ -65,8 +72,7 @@ struct Call<'a> {
     started: Instant,
     /// The name of the keyspace; empty for the default keyspace.
     keyspace: String,
-    /// Whether the shard follows from the write id instead of a key.
-    is_append: bool,
+    traits: Traits,
     /// The routing table of the last attempt. `shard` is a position in this table.
     table: Arc<RoutingTable>,
     shard: Option<usize>,
@@ -100,22 +106,42 @@ impl ClientInner {
 
     /// Like [`Self::execute`], but prefers nodes other than `avoid`, and also returns the node that
     /// responded.
-    ///
-    /// Futures on rare paths are boxed, here and below. Otherwise they would enlarge the future of
-    /// every call, which is copied whenever it moves.
     async fn execute_avoiding<R: Rpc>(
         &self,
         mut request: R,
         options: CallOptions,
         avoid: Option<Arc<Connection>>,
     ) -> Result<(R::Answer, Option<Arc<Connection>>)> {
+        let (response, node) = self.run_boxed(&mut request, options, avoid).await?;
+        let response = (response as Box<dyn Any>).downcast().expect("the response of this request");
+        Ok((*response, node))
+    }
+
+    /// An `async fn` would be compiled again in each crate that awaits it.
+    fn run_boxed<'a>(
+        &'a self,
+        request: &'a mut dyn AnyRequest,
+        options: CallOptions,
+        avoid: Option<Arc<Connection>>,
+    ) -> BoxFuture<'a, Result<Responded>> {
+        Box::pin(self.run(request, options, avoid))
+    }
+
+    /// Futures on rare paths are boxed, here and below. Otherwise they would enlarge the future of
+    /// every call.
+    async fn run(
+        &self,
+        request: &mut dyn AnyRequest,
+        options: CallOptions,
+        avoid: Option<Arc<Connection>>,
+    ) -> Result<Responded> {
         self.retries.record_call();
         let mut call = Call {
             inner: self,
             options,
             started: Instant::now(),
             keyspace: request.keyspace().to_owned(),
-            is_append: request.is_append(),
+            traits: request.traits(),
             table: self.router.table(),
             shard: None,
             ticket: None,
@@ -129,33 +155,37 @@ impl ClientInner {
             request_id: self.request_ids.next(),
             last: None,
         };
-        let bytes = request.encoded_len();
+        let bytes = call.traits.bytes;
         if bytes > SENDABLE_BYTES_MAX {
             let message = format!(
                 "the request is {bytes} bytes long; the limit is {REQUEST_BYTES_MAX} bytes"
             );
             return Err(call.give_up(AttemptError::local(Reason::TooLarge, message)));
         }
-        if let Some(message) = request.undecodable() {
+        if let Some(message) = call.traits.undecodable.take() {
             return Err(call.give_up(AttemptError::local(Reason::TooLarge, message)));
         }
         loop {
             if call.remaining() < call.min_attempt_time() {
                 return Err(call.deadline_error());
             }
-            if let Err(error) = call.prepare(&mut request).await {
+            if let Err(error) = call.prepare(request).await {
                 Box::pin(call.handle_failure(error)).await?;
                 continue;
             }
-            match call.attempt(&request).await {
+            match call.attempt(request).await {
                 Ok(response) => {
-                    if request.reads_current() {
+                    if call.traits.reads_current {
                         let epoch = response.receipt().map_or(0, |receipt| receipt.map_epoch);
                         let checked =
                             self.check_response(&call.keyspace, epoch, call.options.deadline);
                         checked.await.map_err(|error| error.into_error(&call.request_id))?;
                     }
-                    self.observe_response(&request, &response);
+                    // Any node opens a session, even without a quorum.
+                    if call.traits.is_work {
+                        self.outage.record_success();
+                    }
+                    self.observe_response(request, &*response);
                     return Ok((response, call.tried.pop()));
                 }
                 Err(error) => Box::pin(call.handle_failure(error)).await?,
@@ -163,11 +193,7 @@ impl ClientInner {
         }
     }
 
-    fn observe_response<R: Rpc>(&self, request: &R, response: &R::Answer) {
-        // Any node opens a session, even without a quorum.
-        if R::IS_WORK {
-            self.outage.record_success();
-        }
+    fn observe_response(&self, request: &dyn AnyRequest, response: &dyn Answer) {
         if let Some(receipt) = response.receipt() {
             self.router.update_leader(receipt.shard, receipt.leader_node_id);
             self.observe_epoch(receipt.map_epoch);
@@ -200,7 +226,7 @@ impl Call<'_> {
     }
 
     /// Sets route and session for the next attempt.
-    async fn prepare<R: Rpc>(&mut self, request: &mut R) -> Result<(), AttemptError> {
+    async fn prepare(&mut self, request: &mut dyn AnyRequest) -> Result<(), AttemptError> {
         self.inner.ensure_map(self.options.deadline).await;
         self.inner.clusters.check()?;
         let table = self.inner.router.table();
@@ -223,7 +249,7 @@ impl Call<'_> {
         if let (Some(slot), Some(session)) = (&self.options.slot, &session) {
             slot.set(WriteId { session: session.id.clone(), sequence: session.sequence });
         }
-        if let Some(session) = session.as_ref().filter(|_| self.is_append) {
+        if let Some(session) = session.as_ref().filter(|_| self.traits.is_append) {
             self.shard = self.table.shard_of_append(&self.keyspace, &session.id, session.sequence);
             request.set_route(self.table.hint(self.shard));
         }

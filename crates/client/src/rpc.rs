@@ -1,6 +1,7 @@
 //! A common interface to the data methods, for routing, sessions and retries. The implementations
 //! for writes are generated from the method table.
 
+use std::any::Any;
 use std::future::Future;
 
 use bytes::Bytes;
@@ -101,7 +102,7 @@ pub(crate) trait Rpc: prost::Message + Clone {
 }
 
 /// The parts of a response that the client itself uses.
-pub(crate) trait Answer: Send {
+pub(crate) trait Answer: Any + Send {
     fn receipt(&self) -> Option<&Receipt> {
         None
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use quorate_proto::v1::{AckLevel, GetMapRequest, Reason};
 
+use super::request::AnyRequest;
 use super::{Call, failover};
 use crate::attempt::{AttemptError, Effect};
 use crate::channel::Channel;
@@ -13,7 +14,7 @@ use crate::inner::get_map;
 use crate::pool::{Connection, ConnectionHealth};
 use crate::retry::RetryClass;
 use crate::router::Route;
-use crate::rpc::Rpc;
+use crate::rpc::Answer;
 use crate::sender::AttemptSender;
 
 /// How often an attempt that has exceeded its soft timeout checks for a better node.
@@ -24,7 +25,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Call<'_> {
     /// Makes one attempt on the best node that has not been tried in this round.
-    pub(super) async fn attempt<R: Rpc>(&mut self, request: &R) -> Result<R::Answer, AttemptError> {
+    pub(super) async fn attempt(
+        &mut self,
+        request: &dyn AnyRequest,
+    ) -> Result<Box<dyn Answer>, AttemptError> {
         let inner = self.inner;
         let table = Arc::clone(&self.table);
         let picked = match self.options.route {
@@ -55,7 +59,7 @@ impl Call<'_> {
                 self.remaining()
             }
         };
-        let _permit = match R::IS_WORK && !request.may_wait() {
+        let _permit = match self.traits.is_work && !self.traits.may_wait {
             true => Some(self.acquire_permit(&connection).await?),
             false => None,
         };
@@ -76,12 +80,12 @@ impl Call<'_> {
         let (started, mut wait) = (Instant::now(), soft_timeout);
         let may_await_updates =
             self.options.route == Route::Sticky && self.options.class == RetryClass::Read;
-        let mut may_be_queued = R::TAKES_LOCKS || R::IS_SLOW || was_locked || may_await_updates;
+        let mut may_be_queued = self.traits.may_be_queued || was_locked || may_await_updates;
         let mut sent = std::pin::pin!(async {
-            if !R::NAMES_CLUSTER && inner.must_identify(&connection) {
+            if !self.traits.names_cluster && inner.must_identify(&connection) {
                 Box::pin(inner.identify(&connection, channel.0.clone())).await?;
             }
-            sender.send(&connection, channel, request).await
+            request.send(&sender, &connection, channel).await
         });
         loop {
             let response = match std::mem::take(&mut may_be_queued) {
@@ -103,8 +107,8 @@ impl Call<'_> {
             // Abandon the attempt only if another node has a free permit. That node may be a last
             // resort and unreachable, but finding out is cheap.
             let other = inner.router.pick(&table, self.shard, self.options.route, &self.tried);
-            let has_alternative = other.is_some_and(|other| other.flow().has_capacity())
-                && !self.needs_all_voters(request);
+            let has_alternative =
+                other.is_some_and(|other| other.flow().has_capacity()) && !self.needs_all_voters();
             let in_time = !self.remaining().is_zero();
             if in_time && !(has_alternative && (silent || inner.retries.take())) {
                 wait = RECHECK_INTERVAL;
@@ -155,10 +159,10 @@ impl Call<'_> {
 
     /// Returns whether a write waits for every voter. No other node would be faster, and only this
     /// attempt's response can tell that the write is applied.
-    fn needs_all_voters(&self, request: &impl Rpc) -> bool {
+    fn needs_all_voters(&self) -> bool {
         let mandatory = self.table.keyspace(&self.keyspace).map(|it| it.settings().ack());
-        request
-            .ack_level()
+        self.traits
+            .ack_level
             .is_some_and(|ack| ack == AckLevel::All || mandatory == Some(AckLevel::All))
     }
 

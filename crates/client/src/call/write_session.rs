@@ -96,7 +96,8 @@ impl Call<'_> {
         rejected: Option<&RejectedSession>,
     ) -> Result<SequenceGuard, AttemptError> {
         let inner = self.inner;
-        let shard = self.shard.filter(|_| !self.is_append).map_or(0, |p| self.table.shard(p).id);
+        let shard =
+            self.shard.filter(|_| !self.traits.is_append).map_or(0, |p| self.table.shard(p).id);
         let scope = match shard {
             0 => SessionScope::Keyspace(self.keyspace.clone()),
             shard => SessionScope::Shard(shard),
