@@ -214,7 +214,7 @@ fn verdict(recovery: &Recovery) -> String {
     let all = recovery.shards.len();
     let saved = recovery.shards.iter().filter_map(|(_, saved)| saved.as_ref());
     match all - saved.filter(|saved| saved.is_complete).count() {
-        0 => "No acknowledged write is missing. If the cluster can still serve, \
+        0 => "No acknowledged write is missing. If other nodes still serve every shard, \
               `kvctl node replace` is enough."
             .to_owned(),
         count => format!(

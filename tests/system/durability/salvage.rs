@@ -328,6 +328,9 @@ async fn a_lost_index_manifest_or_header_costs_no_key() {
 
         resume(&mut cluster).await;
         assert!(absent_rows(&cluster).await.is_empty(), "{lost}");
+        cluster.stop(1);
+        let again = recover(&cluster, &["plan"], &[1], 0);
+        assert!(again.contains("No acknowledged write is missing"), "{lost}: {again}");
     }
 }
 

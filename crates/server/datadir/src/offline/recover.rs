@@ -325,7 +325,9 @@ fn best_replica(
         .replicas
         .iter()
         .filter(|it| !it.reader || tip.members.is_voter(ReplicaId(it.replica_id)));
-    let is_forced = voters.1 == 1 && (may_vote.count() > 1 || was_recovered(map));
+    // If the cluster never had another node and has run since, it has accepted that loss.
+    let has_accepted = map.nodes.len() == 1 && map.policy.iter().any(|it| !it.runs.is_empty());
+    let is_forced = voters.1 == 1 && (may_vote.count() > 1 || was_recovered(map) && !has_accepted);
     let through = tip.last.index.0;
     let has_log = !is_forced
         && voters.1 > 0
