@@ -148,6 +148,10 @@ async fn a_bad_byte_in_the_newest_checkpoint_costs_a_single_node_nothing() {
     rot::flip(&subject.path("sled"), TEXT);
     let plan = recover(&subject.cluster, &["plan"], &[1], 0);
     assert!(plan.contains("all are kept"), "{plan}");
+    let mut inspect = std::process::Command::new(quorate_tests::binaries::path("kvnode"));
+    let report = inspect.args(["inspect", "--data-dir"]).arg(subject.path("")).output().unwrap();
+    let said = String::from_utf8_lossy(&report.stdout);
+    assert!(report.status.code() == Some(1) && said.contains("unreadable pages"), "{said}");
     assert_eq!(subject.restart().await, Ok(()));
     assert!(subject.cluster.log(1).contains("writes may be lost"));
     assert!(subject.path("aside/sled-1/db").exists(), "the original is kept");

@@ -39,6 +39,12 @@ impl DataLoss {
         }
     }
 
+    /// Returns whether an earlier open of the database in `dir` has found this loss.
+    #[must_use]
+    pub fn is_recorded(self, dir: &Path) -> bool {
+        dir.join(self.marker()).exists()
+    }
+
     pub(super) fn record(self, dir: &Path, syncs: &SyncMonitor) -> Result<()> {
         open_or_create(&dir.join(self.marker()))?;
         syncs.path(dir)
@@ -116,7 +122,7 @@ impl Database {
     pub fn loss(&self) -> Option<DataLoss> {
         [DataLoss::Tail, DataLoss::Gap, DataLoss::Rows]
             .into_iter()
-            .find(|loss| self.dir().join(loss.marker()).exists())
+            .find(|loss| loss.is_recorded(self.dir()))
     }
 
     /// Durably records that acknowledged writes are missing, as if the tail were lost.

@@ -257,14 +257,19 @@ impl Inspector<'_> {
             }
             return None;
         }
+        let had_lost_rows = DataLoss::Rows.is_recorded(&dir);
         let problem = match guarded_open(|| Database::open(&dir, DatabaseOptions::default())) {
             Ok(Ok(database)) => {
-                if database.loss() == Some(DataLoss::Tail) {
-                    self.add_problem(self.problem(
-                        &dir.join("db"),
-                        ProblemKind::Damaged,
-                        &LOST_TAIL,
-                    ));
+                let damage = match database.loss() {
+                    Some(DataLoss::Tail) => Some(LOST_TAIL),
+                    // Opening the copy has rebuilt it, so no later step meets the damage.
+                    Some(DataLoss::Rows) if !had_lost_rows => {
+                        Some("sled/db has unreadable pages; the next start rebuilds it")
+                    }
+                    _ => None,
+                };
+                if let Some(what) = damage {
+                    self.add_problem(self.problem(&dir.join("db"), ProblemKind::Damaged, &what));
                 }
                 return Some(database);
             }
