@@ -241,7 +241,11 @@ pub fn read_failure(node_ctx: &NodeContext, shard: &ReplicaHandle, error: &Apply
 
 /// The failure of a read of a damaged replica.
 pub fn damaged_failure(shard: &ReplicaHandle) -> Failure {
-    let message = format!("this node's replica of shard {} is damaged", shard.group.0);
+    let message = format!(
+        "this node's replica of shard {} is damaged; if no other can repair it, use \
+         `kvnode recover`",
+        shard.group.0
+    );
     Failure { shard: shard.group.0, ..Failure::of(Reason::ReplicaDamaged, message) }
 }
 
