@@ -18,8 +18,9 @@ use tonic::{Code, Request};
 use crate::connections::Pool;
 use crate::node_context::NodeContext;
 
-/// In a larger cluster, idle connections to all peers would cost too much, so they open on demand.
-const NODES_MAX: usize = 64;
+/// In a larger cluster, idle connections to all peers would cost too much, so they are kept only
+/// between nodes that share a Raft group.
+const NODES_MAX: usize = 16;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A connection that has broken is opened again by the next probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
@@ -48,13 +49,13 @@ pub async fn keep_up(node_ctx: Arc<NodeContext>) {
             }
         }
         let members = map.proto().nodes.iter().filter(|it| !it.is_gone());
-        let opens = members.clone().count() <= NODES_MAX;
+        let opens_all = members.clone().count() <= NODES_MAX;
         for peer in members {
             let node = NodeId(peer.id);
             let is_due = due.get(&node).is_none_or(|at| *at <= now);
             if is_due && node != node_ctx.node && (node_ctx.is_connected)(node) {
                 due.insert(node, now + PROBE_INTERVAL);
-                if opens {
+                if opens_all || share_a_group(&map, [node_ctx.node, node]) {
                     probes.spawn(probe(node_ctx.clone(), node, peer.peer_address.clone()));
                 }
             }
@@ -64,6 +65,11 @@ pub async fn keep_up(node_ctx: Arc<NodeContext>) {
             pruned = now;
         }
     }
+}
+
+fn share_a_group(map: &Map, nodes: [NodeId; 2]) -> bool {
+    let mut groups = map.proto().groups().map(|(_, replicas)| replicas);
+    groups.any(|group| nodes.iter().all(|node| group.iter().any(|it| it.node_id == node.0)))
 }
 
 /// Makes a call in each pool, because a peer closes a connection that does not authenticate.
