@@ -12,7 +12,7 @@ use quorate_router::validate::invalid;
 use tokio::time::timeout_at;
 
 use super::local::Local;
-use super::route::route;
+use super::route::{is_cut_off, route, try_elsewhere};
 use super::target::Target;
 use crate::exchange;
 use crate::service::CrdtReplicaService;
@@ -90,6 +90,11 @@ pub async fn erase(
 ) -> Result<EraseResponse, Failure> {
     let target = Target::of_key(service, context, &request.keyspace, &request.key).await?;
     let required = target.decode_seen(&request.seen)?;
+    if is_cut_off(&target)
+        && let Some(result) = try_elsewhere(&target, &request).await
+    {
+        return result;
+    }
     route(&target, &request, &required, |local| serve_erase(local, &request.key)).await
 }
 

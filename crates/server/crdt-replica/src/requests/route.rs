@@ -6,7 +6,7 @@
 use quorate_crdt::Seen;
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::v1::{Failure, Reason};
-use quorate_raft::NodeId;
+use quorate_raft::{GroupId, NodeId};
 use quorate_router::connections::Pool;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forward, Forwarded, LostResponse, another_writer_may_serve};
@@ -48,11 +48,14 @@ where
     let mut retry = Retry::idempotent();
     let may_serve = only.is_none_or(|node| node == target.node_ctx().node);
     // A writer shows no update before it is on its disk, so reads avoid a slow one too.
-    if only.is_none() && method != Method::ExportCrdt && target.prefers_other_writers() {
-        match Box::pin(forward(target, None, request, target.no_writer())).await {
-            Err(failure) if another_writer_may_serve(&failure) => {}
-            result => return result,
-        }
+    // Other writers drop the updates that they have settled, so a read may need the log as well.
+    let needs_others = R::ON_LOSS == LostResponse::Read && request.pool() != Pool::Short;
+    if only.is_none()
+        && method != Method::ExportCrdt
+        && (target.prefers_other_writers() || needs_others && is_cut_off(target))
+        && let Some(result) = try_elsewhere(target, request).await
+    {
+        return result;
     }
     loop {
         let result = match Local::find(target, method).filter(|_| may_serve) {
@@ -79,6 +82,24 @@ where
         }
         Box::pin(wait_for_writer(target, &mut retry)).await?;
     }
+}
+
+/// Returns whether a cut link keeps the local replica from learning what is committed, so that a
+/// request that needs the Raft log should be forwarded.
+pub(super) fn is_cut_off(target: &Target<'_>) -> bool {
+    let node_ctx = target.node_ctx();
+    let replica = node_ctx.engine.shards().get(GroupId(target.shard));
+    !target.is_forwarded()
+        && replica.is_some_and(|it| peers::is_cut_off(node_ctx, &it, it.leadership()))
+}
+
+/// Forwards a request. Returns `None` if no other writer serves it.
+pub(super) async fn try_elsewhere<R: Forward>(
+    target: &Target<'_>,
+    request: &R,
+) -> Option<Result<R::Response, Failure>> {
+    let result = Box::pin(forward(target, None, request, target.no_writer())).await;
+    (!result.as_ref().is_err_and(another_writer_may_serve)).then_some(result)
 }
 
 /// Waits for the next attempt, because a writer may be opening, or a link reconnecting.

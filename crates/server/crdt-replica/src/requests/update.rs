@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::escrow::{self, Subtraction};
 use super::local::Local;
-use super::route::route;
+use super::route::{is_cut_off, route, try_elsewhere};
 use super::target::{Target, replica_count};
 use crate::access::{self, AccessError};
 use crate::exchange;
@@ -40,6 +40,12 @@ pub async fn update(
     }
     let mut required = target.decode_seen(&request.seen)?;
     required.dots.extend(changes.context_dots());
+    if matches!(Operation::update(&request), Operation::Update { copies: Demand::Settled, .. })
+        && is_cut_off(&target)
+        && let Some(result) = try_elsewhere(&target, &request).await
+    {
+        return result;
+    }
     route(&target, &request, &required, |local| serve(local, &request, &changes)).await
 }
 
