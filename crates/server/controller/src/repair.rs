@@ -3,9 +3,9 @@
 //! A repair takes the cheapest step that helps:
 //!
 //! 1. Read again, because the error may have passed.
-//! 2. Drop unreadable blocks that hold only garbage, and fetch unreadable [`values`] from any
+//! 2. Drop unreadable blocks that hold only garbage, and fetch unreadable values from any
 //!    replica. The replica serves meanwhile.
-//! 3. Pause, and replace the state by the leader's [`snapshot`].
+//! 3. Pause, and replace the state by the leader's snapshot.
 //!
 //! While no healthy voter leads, the replica serves what it can, and tries again ever less often.
 
