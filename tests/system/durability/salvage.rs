@@ -374,9 +374,9 @@ async fn a_crdt_shard_keeps_its_intact_keys_and_settles_new_updates() {
     kvctl(&cluster, "keyspace create notes --type register --shards 1", 0);
     let text = |key: u32| format!("note-{key}-").repeat(1_000);
     for key in 0..9 {
-        kvctl(&cluster, &format!("-k notes put k{key} {}", text(key)), 0);
+        // The last settled key shares a block with the ledger, without which no key is kept.
+        kvctl(&cluster, &format!("-k notes put k{key} {} --copies settled", text(key)), 0);
     }
-    kvctl(&cluster, "-k notes get k8 --exact", 0);
     stop_and_truncate(&mut cluster, 1);
     overwrite(&cluster, 1, "note-4-");
     let said = recover(&cluster, APPLY, &[1], 0);
