@@ -46,6 +46,11 @@ id! {
     Ticks, ""
 }
 
+impl GroupId {
+    /// The meta group, which replicates the cluster map.
+    pub const META: Self = Self(0);
+}
+
 impl Term {
     /// The highest valid term, 2^63 − 1. Messages with a higher term are dropped as corrupt, so a
     /// replica in this term never campaigns.

@@ -292,7 +292,7 @@ impl EventLoop {
         let mut clock = self.clock.unix_millis();
         // The meta group must first create the map, which shows whether there are other nodes.
         let awaits_clocks =
-            median_ms.is_none() && self.clocks.awaits_reports() && proposal.group != GroupId(0);
+            median_ms.is_none() && self.clocks.awaits_reports() && proposal.group != GroupId::META;
         self.prepare_to_wake(now, proposal.group);
         let rejection = match self.touch(proposal.group) {
             None => ProposalRejection::NoReplica,

@@ -69,7 +69,7 @@ impl StateMachine {
         inherited: Option<&[(RowKey, Bytes)]>,
     ) -> Result<Self, ApplyError> {
         let header = store.header();
-        if header.group == GroupId(0) {
+        if header.group == GroupId::META {
             return Self::load_meta(store.reader().pin_internal().rows(RowKind::Meta));
         }
         let ownership = Ownership {

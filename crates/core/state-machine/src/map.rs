@@ -74,7 +74,7 @@ impl Map {
     #[must_use]
     pub fn preferred_leader(&self, group: GroupId) -> Option<Replica> {
         let replicas = match group {
-            GroupId(0) => &self.proto.meta_replicas,
+            GroupId::META => &self.proto.meta_replicas,
             group => &self.shard(group)?.replicas,
         };
         voters_of(replicas).first().copied()

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::{ReleaseBarrierRequest, Resolution, Resolve};
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, command};
 
 use crate::ceiling;
@@ -28,7 +29,7 @@ pub fn cut_priority_us(now_us: u64, waited: Duration) -> u64 {
 /// Removes a barrier with an entry above the time of the cut. It is not batched with other
 /// resolutions, because its response must say whether this intent was present.
 pub(crate) async fn release(node: &Node, request: ReleaseBarrierRequest) -> Result<(), Failure> {
-    let (shard, id, time) = (request.shard, request.id, LogTime(request.time));
+    let (shard, id, time) = (GroupId(request.shard), request.id, LogTime(request.time));
     let (replica, _) = node.leader(shard)?;
     let dropped =
         || shard_failure(Reason::Contended, shard, "could not hold its writers any longer");

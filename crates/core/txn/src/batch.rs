@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -50,14 +51,19 @@ pub(crate) struct Added<T> {
 }
 
 /// The open batch of each shard.
-pub(crate) struct Batches<T>(Mutex<BTreeMap<u64, Batch<T>>>);
+pub(crate) struct Batches<T>(Mutex<BTreeMap<GroupId, Batch<T>>>);
 
 impl<T> Batches<T> {
     pub fn new() -> Self {
         Self(Mutex::default())
     }
 
-    pub fn add(&self, shard: u64, items: impl IntoIterator<Item = T>, bytes: usize) -> Added<T> {
+    pub fn add(
+        &self,
+        shard: GroupId,
+        items: impl IntoIterator<Item = T>,
+        bytes: usize,
+    ) -> Added<T> {
         let mut open = self.0.lock();
         let used = open.get(&shard).map(|batch| batch.bytes);
         let full =
@@ -76,17 +82,17 @@ impl<T> Batches<T> {
         Added { is_first: used.is_none() || full.is_some(), full, completion: Completion(result) }
     }
 
-    pub fn take(&self, shard: u64) -> Option<Batch<T>> {
+    pub fn take(&self, shard: GroupId) -> Option<Batch<T>> {
         self.0.lock().remove(&shard)
     }
 
-    pub fn take_if_older(&self, shard: u64, age: Duration) -> Option<Batch<T>> {
+    pub fn take_if_older(&self, shard: GroupId, age: Duration) -> Option<Batch<T>> {
         let mut open = self.0.lock();
         if open.get(&shard)?.opened.elapsed() >= age { open.remove(&shard) } else { None }
     }
 
     /// Returns the shards that have an open batch.
-    pub fn shards(&self) -> Vec<u64> {
+    pub fn shards(&self) -> Vec<GroupId> {
         self.0.lock().keys().copied().collect()
     }
 }
@@ -98,11 +104,14 @@ mod tests {
     #[test]
     fn an_item_that_does_not_fit_starts_a_new_batch() {
         let batches = Batches::new();
-        assert!(batches.add(1, ['a'], 1).is_first);
-        assert!(batches.add(1, ['b'], BATCH_BYTES_MAX - 1).full.is_none());
-        assert_eq!(batches.add(1, ['c'], 4 * BATCH_BYTES_MAX).full.unwrap().items, ['a', 'b']);
-        assert_eq!(batches.add(1, ['d'], 1).full.unwrap().items, ['c']);
-        assert_eq!(batches.take(1).unwrap().items, ['d']);
+        assert!(batches.add(GroupId(1), ['a'], 1).is_first);
+        assert!(batches.add(GroupId(1), ['b'], BATCH_BYTES_MAX - 1).full.is_none());
+        assert_eq!(
+            batches.add(GroupId(1), ['c'], 4 * BATCH_BYTES_MAX).full.unwrap().items,
+            ['a', 'b']
+        );
+        assert_eq!(batches.add(GroupId(1), ['d'], 1).full.unwrap().items, ['c']);
+        assert_eq!(batches.take(GroupId(1)).unwrap().items, ['d']);
         assert!(batches.shards().is_empty());
     }
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::raft::v1::{Resolution, Resolve, ResolveShardRequest, Tick, TxnWrite};
 use quorate_proto::v1::Failure;
+use quorate_raft::GroupId;
 use quorate_state_machine::{Decision, LogTime, command};
 use tokio::task::yield_now;
 use tokio::time::sleep;
@@ -23,13 +24,13 @@ use crate::routing;
 const FORGET_DELAY: Duration = Duration::from_millis(50);
 
 /// Tells a participant, once, that an attempt was aborted. Recovery covers a lost message.
-pub(crate) fn abort(node: &Arc<Node>, shard: u64, id: Bytes) {
+pub(crate) fn abort(node: &Arc<Node>, shard: GroupId, id: Bytes) {
     enqueue(node, shard, Resolution { id, ..Resolution::default() });
 }
 
 /// Delivers and then forgets a decision of `shard`, for as long as this node leads it. Does nothing
 /// if that is already in progress.
-pub(crate) fn start(node: &Arc<Node>, shard: u64, id: &Bytes) {
+pub(crate) fn start(node: &Arc<Node>, shard: GroupId, id: &Bytes) {
     let Some(claim) = node.delivering.claim((shard, id.clone())) else { return };
     let id = id.clone();
     node.spawn(|node| async move {
@@ -50,7 +51,7 @@ pub(crate) fn start(node: &Arc<Node>, shard: u64, id: &Bytes) {
     });
 }
 
-fn stored_decision(node: &Node, shard: u64, id: &[u8]) -> Option<Arc<Decision>> {
+fn stored_decision(node: &Node, shard: GroupId, id: &[u8]) -> Option<Arc<Decision>> {
     let (replica, _) = node.leader(shard).ok()?;
     replica.watermark().decisions.get(id).cloned()
 }
@@ -60,13 +61,13 @@ fn stored_decision(node: &Node, shard: u64, id: &[u8]) -> Option<Arc<Decision>> 
 async fn deliver(
     node: &Arc<Node>,
     decision: &Decision,
-    resolved: &mut BTreeSet<u64>,
+    resolved: &mut BTreeSet<GroupId>,
 ) -> Result<(), Failure> {
     let Decision { attempt, commit_time, .. } = decision;
     let mut calls = Vec::new();
     for (shard, writes) in writes_by_owner(node, decision).await? {
         // Decide has resolved its own shard.
-        if shard != attempt.coordinator_shard && !resolved.contains(&shard) {
+        if shard != GroupId(attempt.coordinator_shard) && !resolved.contains(&shard) {
             let resolution =
                 Resolution { id: attempt.id.clone(), commit_time: commit_time.0, writes };
             calls.push((shard, enqueue(node, shard, resolution)));
@@ -89,26 +90,26 @@ async fn deliver(
 async fn writes_by_owner(
     node: &Node,
     decision: &Decision,
-) -> Result<BTreeMap<u64, Vec<TxnWrite>>, Failure> {
+) -> Result<BTreeMap<GroupId, Vec<TxnWrite>>, Failure> {
     let (keyspace, mut map) = (decision.attempt.keyspace, node.env.map());
     let mut locks = Cow::Borrowed(&decision.locks);
     if routing::may_omit_shards(&map, keyspace, &locks)
         || locks.keys.iter().any(|lock| routing::is_unowned(&map, keyspace, &lock.key))
     {
-        map = timed(0, node.env.current_map()).await?;
+        map = timed(GroupId::META, node.env.current_map()).await?;
         locks.to_mut().keys.retain(|lock| !routing::is_unowned(&map, keyspace, &lock.key));
     }
     let owners = routing::participants(&map, keyspace, &locks)?;
     let mut writes: BTreeMap<_, _> = owners.into_keys().map(|shard| (shard, Vec::new())).collect();
     for write in &decision.writes {
         if let Some(owner) = map.proto().shard_in(keyspace, &write.key) {
-            writes.entry(owner.id).or_default().push(write.clone());
+            writes.entry(GroupId(owner.id)).or_default().push(write.clone());
         }
     }
     Ok(writes)
 }
 
-fn enqueue(node: &Arc<Node>, shard: u64, resolution: Resolution) -> Completion {
+fn enqueue(node: &Arc<Node>, shard: GroupId, resolution: Resolution) -> Completion {
     let bytes = resolution.encoded_len();
     let added = node.to_send.add(shard, [resolution], bytes);
     if let Some(full) = added.full {
@@ -126,14 +127,14 @@ fn enqueue(node: &Arc<Node>, shard: u64, resolution: Resolution) -> Completion {
     added.completion
 }
 
-async fn send(node: Arc<Node>, shard: u64, batch: Batch<Resolution>) {
+async fn send(node: Arc<Node>, shard: GroupId, batch: Batch<Resolution>) {
     let request =
-        ResolveShardRequest { shard, resolve: Some(Resolve { resolutions: batch.items }) };
+        ResolveShardRequest { shard: shard.0, resolve: Some(Resolve { resolutions: batch.items }) };
     let response = timed(shard, node.env.resolve_shard(request)).await;
     batch.replies.send(&response.and_then(|response| response.failure.map_or(Ok(()), Err)));
 }
 
-fn forget(node: &Arc<Node>, shard: u64, id: Bytes) -> Completion {
+fn forget(node: &Arc<Node>, shard: GroupId, id: Bytes) -> Completion {
     let bytes = id.len();
     let added = node.to_forget.add(shard, [id], bytes);
     if let Some(full) = added.full {
@@ -151,13 +152,13 @@ fn forget(node: &Arc<Node>, shard: u64, id: Bytes) -> Completion {
 }
 
 /// Proposes a due Tick beside another entry of the shard.
-pub(crate) fn forget_if_due(node: &Arc<Node>, shard: u64) {
+pub(crate) fn forget_if_due(node: &Arc<Node>, shard: GroupId) {
     if let Some(batch) = node.to_forget.take_if_older(shard, FORGET_DELAY) {
         propose_tick(node, shard, batch);
     }
 }
 
-fn propose_tick(node: &Arc<Node>, shard: u64, batch: Batch<Bytes>) {
+fn propose_tick(node: &Arc<Node>, shard: GroupId, batch: Batch<Bytes>) {
     let Batch { items: forget, replies, .. } = batch;
     match node.leader(shard) {
         Ok((replica, _)) => {

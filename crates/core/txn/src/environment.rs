@@ -8,6 +8,7 @@ use quorate_proto::raft::v1::{
     PrepareShardResponse, ProgramRefusal, ResolveShardRequest, ResolveShardResponse,
 };
 use quorate_proto::v1::{Failure, ScanRow};
+use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, Map, Ownership, Watermark};
 
 use crate::event::Event;
@@ -22,7 +23,7 @@ pub trait Environment: Send + Sync + 'static {
     fn current_map(&self) -> BoxFuture<'_, Result<Arc<Map>, Failure>>;
 
     /// Returns the local replica of a shard, if it is running and has its complete state.
-    fn replica(&self, shard: u64) -> Option<Arc<dyn Replica>>;
+    fn replica(&self, shard: GroupId) -> Option<Arc<dyn Replica>>;
 
     /// Calls `Data.PrepareShard`.
     fn prepare_shard(
@@ -52,7 +53,7 @@ pub trait Environment: Send + Sync + 'static {
     fn spawn(&self, task: BoxFuture<'static, ()>);
 
     /// Reports that a delivery or recovery in `shard` has failed, and will be repeated.
-    fn report(&self, _shard: u64, _failure: &Failure) {}
+    fn report(&self, _shard: GroupId, _failure: &Failure) {}
 
     /// Reports a step, for metrics and crash points.
     fn observe(&self, event: Event);

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::raft::v1::Resolution;
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, Rejection};
 use quorate_util::backoff::Backoff;
 use tokio::sync::Semaphore;
@@ -32,7 +33,7 @@ const RANGE_PREPARES_MAX: usize = 128;
 const RECENT_ABORTS_MAX: usize = 4_096;
 
 /// A shard and the id of an attempt.
-type ShardAttempt = (u64, Bytes);
+type ShardAttempt = (GroupId, Bytes);
 
 /// A resolution, and its claim in [`Node::releasing`] unless it is a repetition.
 pub(crate) type QueuedResolution = (Resolution, Option<Claim<ShardAttempt>>);
@@ -52,9 +53,9 @@ pub(crate) struct Node {
     /// The intents whose outcome is being requested.
     pub recovering: Claims<ShardAttempt>,
     /// The shards that have a recovery task.
-    pub sweeping: Claims<u64>,
+    pub sweeping: Claims<GroupId>,
     /// The shards with a Resolve that is proposed and not applied.
-    pub resolving: Claims<u64>,
+    pub resolving: Claims<GroupId>,
     pub range_prepares: Semaphore,
     pub to_send: Batches<Resolution>,
     pub to_propose: Batches<QueuedResolution>,
@@ -88,7 +89,7 @@ impl Node {
     }
 
     /// Returns the local replica and its term, if it leads the shard and is not sealed.
-    pub fn leader(&self, shard: u64) -> Result<(Arc<dyn Replica>, u64), Failure> {
+    pub fn leader(&self, shard: GroupId) -> Result<(Arc<dyn Replica>, u64), Failure> {
         let not_led = || shard_failure(Reason::NoLeader, shard, "has changed its leader");
         let replica = self.env.replica(shard).ok_or_else(not_led)?;
         if replica.watermark().sealed {
@@ -153,13 +154,13 @@ impl RecentIds {
     }
 }
 
-pub(crate) fn shard_failure(reason: Reason, shard: u64, what: &str) -> Failure {
+pub(crate) fn shard_failure(reason: Reason, GroupId(shard): GroupId, what: &str) -> Failure {
     Failure { shard, ..Failure::of(reason, format!("shard {shard} {what}")) }
 }
 
-pub(crate) fn rejected(shard: u64, rejection: &Rejection) -> Failure {
+pub(crate) fn rejected(shard: GroupId, rejection: &Rejection) -> Failure {
     Failure {
-        shard,
+        shard: shard.0,
         limit: rejection.limit().unwrap_or(0),
         log_time: rejection.log_time().map_or(0, |LogTime(time)| time),
         ..Failure::of(rejection.reason(), rejection.to_string())
@@ -168,7 +169,7 @@ pub(crate) fn rejected(shard: u64, rejection: &Rejection) -> Failure {
 
 /// Limits a call to [`CALL_TIMEOUT`].
 pub(crate) async fn timed<T>(
-    shard: u64,
+    shard: GroupId,
     call: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let late = |_| Err(shard_failure(Reason::OutcomeUnknown, shard, "did not answer in time"));
@@ -177,7 +178,7 @@ pub(crate) async fn timed<T>(
 
 /// Waits until a proposal is applied without being rejected.
 pub(crate) async fn accepted(
-    shard: u64,
+    shard: GroupId,
     proposal: impl Future<Output = Result<Applied, Failure>>,
 ) -> Result<(), Failure> {
     match timed(shard, proposal).await?.response {

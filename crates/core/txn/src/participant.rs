@@ -9,6 +9,7 @@ use quorate_proto::raft::v1::{
     LockSet, Prepare, PrepareConflict, PrepareShardRequest, Prepared, TxnAttempt,
 };
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, Rejection, command};
 use tokio::time::{Instant, timeout};
 
@@ -32,10 +33,10 @@ pub(crate) async fn prepare(
     let Some(Prepare { attempt: Some(attempt), locks: Some(locks) }) = prepare else {
         return Err(Failure::of(Reason::BadRequest, "a Prepare needs an attempt and locks"));
     };
-    let (replica, _) = node.leader(shard)?;
+    let (replica, _) = node.leader(GroupId(shard))?;
     let (locks, deadline) = (Arc::new(locks), Instant::now() + WAIT_MAX);
     ceiling::reach(&*replica, LogTime(after)).await?;
-    Participant { node, replica, shard, attempt, locks, holds_nothing, deadline }
+    Participant { node, replica, shard: GroupId(shard), attempt, locks, holds_nothing, deadline }
         .vote(LogTime(after))
         .await
 }
@@ -43,7 +44,7 @@ pub(crate) async fn prepare(
 struct Participant<'a> {
     node: &'a Arc<Node>,
     replica: Arc<dyn Replica>,
-    shard: u64,
+    shard: GroupId,
     attempt: TxnAttempt,
     locks: Arc<LockSet>,
     holds_nothing: bool,

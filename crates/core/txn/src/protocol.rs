@@ -8,6 +8,7 @@ use quorate_proto::raft::v1::{
     ReleaseBarrierRequest, ReleaseBarrierResponse, ResolveShardRequest, ResolveShardResponse,
 };
 use quorate_proto::v1::Failure;
+use quorate_raft::GroupId;
 
 use crate::coordinator::{self, Committed, Transaction};
 use crate::environment::Environment;
@@ -50,7 +51,7 @@ impl Protocol {
     /// Handles `Data.ResolveShard`.
     pub async fn resolve_shard(&self, request: ResolveShardRequest) -> ResolveShardResponse {
         let resolutions = request.resolve.unwrap_or_default().resolutions;
-        let result = resolver::resolve(&self.0, request.shard, resolutions).await;
+        let result = resolver::resolve(&self.0, GroupId(request.shard), resolutions).await;
         ResolveShardResponse { failure: result.err() }
     }
 
@@ -61,13 +62,13 @@ impl Protocol {
 
     /// Handles `Data.GetOutcome`.
     pub async fn get_outcome(&self, request: GetOutcomeRequest) -> GetOutcomeResponse {
-        let outcome = |attempt| recovery::outcome(&self.0, request.shard, &attempt);
+        let outcome = |attempt| recovery::outcome(&self.0, GroupId(request.shard), &attempt);
         GetOutcomeResponse { resolution: request.attempt.and_then(outcome) }
     }
 
     /// Ensures that a shard's old intents are recovered and its decisions delivered, if this node
     /// leads it. Call it whenever its intents, decisions or leadership have changed.
-    pub fn sweep(&self, shard: u64) {
+    pub fn sweep(&self, shard: GroupId) {
         recovery::sweep(&self.0, shard);
     }
 }

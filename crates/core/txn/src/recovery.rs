@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::{GetOutcomeRequest, Resolution, TxnAttempt};
 use quorate_proto::v1::Failure;
+use quorate_raft::GroupId;
 use quorate_state_machine::Watermark;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -24,7 +25,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 const PENDING_PAUSE: Duration = Duration::from_millis(75);
 
 /// Returns how an attempt ended, if the local replica of `shard` can prove that it has.
-pub(crate) fn outcome(node: &Node, shard: u64, attempt: &TxnAttempt) -> Option<Resolution> {
+pub(crate) fn outcome(node: &Node, shard: GroupId, attempt: &TxnAttempt) -> Option<Resolution> {
     // The order matters: an attempt leaves the running set after its decision is in the watermark.
     let is_running = node.running.lock().contains(&attempt.id);
     let replica = node.env.replica(shard)?;
@@ -32,7 +33,7 @@ pub(crate) fn outcome(node: &Node, shard: u64, attempt: &TxnAttempt) -> Option<R
     if span.keyspace() != attempt.keyspace || !span.contains(&attempt.anchor) {
         return None;
     }
-    let coordinator = (attempt.coordinator_shard, attempt.coordinator_term);
+    let coordinator = (GroupId(attempt.coordinator_shard), attempt.coordinator_term);
     let is_coordinator = replica.leader_term().is_some_and(|term| (shard, term) == coordinator);
     let watermark = replica.watermark();
     let id = attempt.id.clone();
@@ -47,7 +48,7 @@ pub(crate) fn outcome(node: &Node, shard: u64, attempt: &TxnAttempt) -> Option<R
 }
 
 /// Starts the shard's recovery task, if it needs one and has none.
-pub(crate) fn sweep(node: &Arc<Node>, shard: u64) {
+pub(crate) fn sweep(node: &Arc<Node>, shard: GroupId) {
     if node.sweeping.contains(&shard) || unfinished(node, shard).is_none() {
         return;
     }
@@ -61,12 +62,12 @@ pub(crate) fn sweep(node: &Arc<Node>, shard: u64) {
 }
 
 /// Returns the watermark, if this node leads the shard and it has intents or decisions.
-fn unfinished(node: &Node, shard: u64) -> Option<Watermark> {
+fn unfinished(node: &Node, shard: GroupId) -> Option<Watermark> {
     let watermark = node.leader(shard).ok()?.0.watermark();
     (!watermark.intents.is_empty() || !watermark.decisions.is_empty()).then_some(watermark)
 }
 
-async fn sweep_until_finished(node: &Arc<Node>, shard: u64) {
+async fn sweep_until_finished(node: &Arc<Node>, shard: GroupId) {
     // Log time can stall or jump, so ages come from the monotonic clock.
     let mut first_seen = BTreeMap::new();
     while let Some(watermark) = unfinished(node, shard) {
@@ -86,7 +87,7 @@ async fn sweep_until_finished(node: &Arc<Node>, shard: u64) {
     }
 }
 
-fn start_recovery(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) {
+fn start_recovery(node: &Arc<Node>, shard: GroupId, attempt: TxnAttempt) {
     let Some(claim) = node.recovering.claim((shard, attempt.id.clone())) else { return };
     node.spawn(|node| async move {
         let _claim = claim;
@@ -100,7 +101,7 @@ fn start_recovery(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) {
 }
 
 /// Asks for an attempt's outcome and resolves its intents. Returns `false` if they remain.
-async fn recover(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) -> Result<bool, Failure> {
+async fn recover(node: &Arc<Node>, shard: GroupId, attempt: TxnAttempt) -> Result<bool, Failure> {
     if attempt.anchor.is_empty() {
         // A strict cut has no outcome.
         let abort = Resolution { id: attempt.id, ..Resolution::default() };
@@ -118,22 +119,26 @@ async fn recover(node: &Arc<Node>, shard: u64, attempt: TxnAttempt) -> Result<bo
 async fn find_outcome(node: &Node, attempt: TxnAttempt) -> Result<Option<Resolution>, Failure> {
     let (keyspace, mut map) = (attempt.keyspace, node.env.map());
     if routing::is_unowned(&map, keyspace, &attempt.anchor) {
-        map = timed(0, node.env.current_map()).await?;
+        map = timed(GroupId::META, node.env.current_map()).await?;
         if routing::is_unowned(&map, keyspace, &attempt.anchor) {
             return Ok(Some(Resolution { id: attempt.id, ..Resolution::default() }));
         }
     }
     let Some(owner) = map.proto().shard_in(keyspace, &attempt.anchor) else { return Ok(None) };
-    match outcome(node, owner.id, &attempt) {
+    match outcome(node, GroupId(owner.id), &attempt) {
         Some(resolution) => Ok(Some(resolution)),
-        None => ask(node, owner.id, attempt).await,
+        None => ask(node, GroupId(owner.id), attempt).await,
     }
 }
 
 /// Asks the leader of the anchor's shard. A paused leader never answers, so the question is asked
 /// again meanwhile, to reach its successor as soon as there is one.
-async fn ask(node: &Node, shard: u64, attempt: TxnAttempt) -> Result<Option<Resolution>, Failure> {
-    let request = GetOutcomeRequest { shard, attempt: Some(attempt) };
+async fn ask(
+    node: &Node,
+    shard: GroupId,
+    attempt: TxnAttempt,
+) -> Result<Option<Resolution>, Failure> {
+    let request = GetOutcomeRequest { shard: shard.0, attempt: Some(attempt) };
     let repeated = async {
         sleep(RECOVERY_AGE).await;
         loop {

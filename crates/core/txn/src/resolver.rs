@@ -10,6 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::raft::v1::{Resolution, Resolve};
 use quorate_proto::v1::Failure;
+use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, command};
 use tokio::time::timeout;
 
@@ -24,7 +25,7 @@ const LINGER: Duration = Duration::from_millis(1);
 /// are applied. Aborts are best effort, because recovery repeats them.
 pub(crate) async fn resolve(
     node: &Arc<Node>,
-    shard: u64,
+    shard: GroupId,
     mut resolutions: Vec<Resolution>,
 ) -> Result<(), Failure> {
     let (replica, _) = node.leader(shard)?;
@@ -55,7 +56,7 @@ pub(crate) async fn resolve(
 }
 
 /// Ends the waiting Prepare of an aborted attempt. Returns whether there are intents to remove.
-fn note_abort(node: &Node, replica: &dyn Replica, shard: u64, id: &Bytes) -> bool {
+fn note_abort(node: &Node, replica: &dyn Replica, shard: GroupId, id: &Bytes) -> bool {
     node.aborted.lock().insert(id);
     // A Prepare leaves the queue after its intents appear, so this order cannot miss both.
     let holds = node.waits.is_proposed(shard, id) || replica.watermark().intents.contains(id);
@@ -66,7 +67,7 @@ fn note_abort(node: &Node, replica: &dyn Replica, shard: u64, id: &Bytes) -> boo
 }
 
 /// Proposes the resolutions that a shard is holding back.
-pub(crate) fn flush(node: &Arc<Node>, shard: u64) {
+pub(crate) fn flush(node: &Arc<Node>, shard: GroupId) {
     if let Some(batch) = node.to_propose.take(shard) {
         propose(node, shard, batch);
     }
@@ -81,7 +82,7 @@ pub(crate) fn flush_idle(node: &Arc<Node>) {
     }
 }
 
-fn propose(node: &Arc<Node>, shard: u64, batch: Batch<QueuedResolution>) {
+fn propose(node: &Arc<Node>, shard: GroupId, batch: Batch<QueuedResolution>) {
     let Batch { items, replies, .. } = batch;
     let replica = match node.leader(shard) {
         Ok((replica, _)) => replica,

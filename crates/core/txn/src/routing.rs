@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_proto::raft::v1::LockSet;
 use quorate_proto::v1::{Failure, Partitioner, Reason};
+use quorate_raft::GroupId;
 use quorate_state_machine::Map;
 
 /// Divides `locks` among the shards that own them.
@@ -11,22 +12,22 @@ pub(crate) fn participants(
     map: &Map,
     keyspace: u32,
     locks: &LockSet,
-) -> Result<BTreeMap<u64, LockSet>, Failure> {
+) -> Result<BTreeMap<GroupId, LockSet>, Failure> {
     let map = map.proto();
     if map.keyspace(keyspace).is_none_or(|keyspace| keyspace.is_dropping()) {
         return Err(Failure::of(Reason::BadKeyspace, "the transaction's keyspace was dropped"));
     }
-    let mut parts = BTreeMap::<u64, LockSet>::new();
+    let mut parts = BTreeMap::<GroupId, LockSet>::new();
     for lock in &locks.keys {
         let Some(owner) = map.shard_in(keyspace, &lock.key) else {
             return Err(Failure::of(Reason::NoPartition, "a key of the transaction has no shard"));
         };
-        parts.entry(owner.id).or_default().keys.push(lock.clone());
+        parts.entry(GroupId(owner.id)).or_default().keys.push(lock.clone());
     }
     for range in &locks.ranges {
         for shard in map.shards_in(keyspace) {
             if shard.overlaps(&range.start, &range.end) {
-                parts.entry(shard.id).or_default().ranges.push(range.clone());
+                parts.entry(GroupId(shard.id)).or_default().ranges.push(range.clone());
             }
         }
     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::raft::v1::LockSet;
+use quorate_raft::GroupId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -35,7 +36,7 @@ const PACE_SAMPLES: u32 = 4;
 #[derive(Debug)]
 pub(crate) struct Demand {
     /// The shard that coordinates it.
-    pub shard: u64,
+    pub shard: GroupId,
     pub keyspace: u32,
     pub locks: Arc<LockSet>,
 }
@@ -103,7 +104,7 @@ impl Turns {
     }
 
     /// Returns the locks and the waits so far of the transactions that are queued for a shard.
-    pub fn queued(&self, shard: u64) -> Vec<(Arc<LockSet>, Duration)> {
+    pub fn queued(&self, shard: GroupId) -> Vec<(Arc<LockSet>, Duration)> {
         let state = self.0.lock();
         let queued = state.queued.values().filter(|it| it.demand.shard == shard);
         queued.map(|it| (it.demand.locks.clone(), it.since.elapsed())).collect()
@@ -207,7 +208,7 @@ mod tests {
     /// Each letter is a key that is written.
     fn demand(keys: &str) -> Demand {
         let locks = Arc::new(key_locks(keys.bytes().map(|key| (vec![key].into(), true))));
-        Demand { shard: 1, keyspace: 0, locks }
+        Demand { shard: GroupId(1), keyspace: 0, locks }
     }
 
     fn runs(turn: &mut Turn) -> bool {

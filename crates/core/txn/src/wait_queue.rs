@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::raft::v1::{LockSet, PrepareConflict, TxnAttempt};
+use quorate_raft::GroupId;
 use quorate_state_machine::Conflict;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -65,7 +66,7 @@ pub struct WaitQueues {
 }
 
 /// A shard, and a number that grows in order of entry.
-type Position = (u64, u64);
+type Position = (GroupId, u64);
 
 #[derive(Debug, Default)]
 struct Entries {
@@ -74,11 +75,11 @@ struct Entries {
 }
 
 impl Entries {
-    fn of(&self, shard: u64) -> impl Iterator<Item = (&Position, &Entry)> {
+    fn of(&self, shard: GroupId) -> impl Iterator<Item = (&Position, &Entry)> {
         self.by_position.range((shard, 0)..=(shard, u64::MAX))
     }
 
-    fn prepares(&self, shard: u64) -> impl Iterator<Item = &QueuedPrepare> {
+    fn prepares(&self, shard: GroupId) -> impl Iterator<Item = &QueuedPrepare> {
         self.of(shard).filter_map(|(_, entry)| entry.prepare.as_ref())
     }
 }
@@ -129,7 +130,7 @@ fn priority(attempt: &TxnAttempt) -> Priority<'_> {
 impl WaitQueues {
     /// Registers a request that an intent blocks. Keep the ticket until the request is served.
     #[must_use]
-    pub fn enter(self: &Arc<Self>, shard: u64, kind: WaitKind, locks: LockSet) -> WaitTicket {
+    pub fn enter(self: &Arc<Self>, shard: GroupId, kind: WaitKind, locks: LockSet) -> WaitTicket {
         let entry = Entry { kind, locks: Arc::new(locks), since: Instant::now(), prepare: None };
         let ticket = self.insert(shard, entry);
         self.entered.notify_waiters();
@@ -138,7 +139,7 @@ impl WaitQueues {
 
     /// Returns the requests that wait in a shard, longest wait first.
     #[must_use]
-    pub fn waiters(&self, shard: u64) -> Vec<Waiter> {
+    pub fn waiters(&self, shard: GroupId) -> Vec<Waiter> {
         let queued = |(locks, waited)| Waiter { kind: WaitKind::Transaction, locks, waited };
         let mut waiters: Vec<_> = self.turns.queued(shard).into_iter().map(queued).collect();
         let (entries, now) = (self.entries.lock(), Instant::now());
@@ -155,7 +156,7 @@ impl WaitQueues {
 
     pub(crate) fn enter_prepare(
         self: &Arc<Self>,
-        shard: u64,
+        shard: GroupId,
         attempt: &TxnAttempt,
         locks: &Arc<LockSet>,
     ) -> PrepareTicket {
@@ -174,7 +175,7 @@ impl WaitQueues {
         PrepareTicket { ticket: self.insert(shard, entry), wake }
     }
 
-    fn insert(self: &Arc<Self>, shard: u64, entry: Entry) -> WaitTicket {
+    fn insert(self: &Arc<Self>, shard: GroupId, entry: Entry) -> WaitTicket {
         let mut entries = self.entries.lock();
         entries.last_number += 1;
         let position = (shard, entries.last_number);
@@ -183,7 +184,7 @@ impl WaitQueues {
     }
 
     /// Waits until a request other than a Prepare waits in the shard.
-    pub(crate) async fn until_plain_waiter(&self, shard: u64) {
+    pub(crate) async fn until_plain_waiter(&self, shard: GroupId) {
         loop {
             let entered = self.entered.notified();
             if self.entries.lock().of(shard).any(|(_, entry)| entry.prepare.is_none()) {
@@ -194,13 +195,13 @@ impl WaitQueues {
     }
 
     /// Returns whether a Prepare of the attempt is on its way through the log.
-    pub(crate) fn is_proposed(&self, shard: u64, id: &Bytes) -> bool {
+    pub(crate) fn is_proposed(&self, shard: GroupId, id: &Bytes) -> bool {
         let entries = self.entries.lock();
         entries.prepares(shard).any(|it| it.state == PrepareState::Proposed && it.attempt.id == id)
     }
 
     /// Wakes the Prepares that belong to a finished attempt or wait for it.
-    pub(crate) fn wake_for(&self, shard: u64, id: &Bytes) {
+    pub(crate) fn wake_for(&self, shard: GroupId, id: &Bytes) {
         let behind = PrepareState::BehindHolder(id.clone());
         for prepare in self.entries.lock().prepares(shard) {
             if prepare.attempt.id == id || prepare.state == behind {

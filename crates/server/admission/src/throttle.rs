@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_raft::{SMALL_BYTES, limit_for};
+use quorate_raft::{GroupId, SMALL_BYTES, limit_for};
 use quorate_storage::DeltaBudget;
 use tokio::sync::{Mutex as Fifo, Notify, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -46,7 +46,7 @@ pub const WAIT_MIN: Duration = Duration::from_millis(1);
 /// The queues of a node. Its arrays are indexed by whether a write is large.
 #[derive(Debug, Default)]
 pub struct Throttle {
-    shards: Registry<u64, ShardQueue>,
+    shards: Registry<GroupId, ShardQueue>,
     /// Held by the write that is next for the delta.
     queues: [Fifo<()>; 2],
     paces: [Mutex<Pace>; 2],
@@ -99,7 +99,7 @@ pub struct WriteRoom<'a> {
 impl Throttle {
     /// Starts a write of `bytes`, which has no room yet.
     #[must_use]
-    pub fn enter(&self, shard: u64, bytes: u64) -> WriteRoom<'_> {
+    pub fn enter(&self, shard: GroupId, bytes: u64) -> WriteRoom<'_> {
         WriteRoom {
             throttle: self,
             shard: self.shards.get(shard, ShardQueue::new),
@@ -310,7 +310,7 @@ mod tests {
     async fn a_write_gets_the_memory_of_another_without_delay() {
         let (throttle, budget) = (Throttle::default(), DeltaBudget::new(1 << 20));
         let until = Instant::now() + Duration::from_secs(1);
-        let [mut first, mut second] = [1, 2].map(|shard| throttle.enter(shard, 1 << 20));
+        let [mut first, mut second] = [1, 2].map(|shard| throttle.enter(GroupId(shard), 1 << 20));
         assert_eq!(first.take(&budget, until).await, Ok(()));
         let mut waiting = Box::pin(second.take(&budget, until));
         assert_eq!(waiting.as_mut().now_or_never(), None);
@@ -322,13 +322,15 @@ mod tests {
     async fn shards_share_a_window_of_large_writes_but_each_may_have_one() {
         let (throttle, budget) = (Throttle::default(), DeltaBudget::new(LIMIT));
         let until = Instant::now() + Duration::from_secs(1);
-        let mut held = Vec::from([1, 1, 1, 2, 2, 2, 3].map(|shard| throttle.enter(shard, 1 << 20)));
+        let mut held =
+            Vec::from([1, 1, 1, 2, 2, 2, 3].map(|shard| throttle.enter(GroupId(shard), 1 << 20)));
         for room in &mut held {
             assert_eq!(room.take(&budget, until).await, Ok(()));
         }
-        let late = throttle.enter(3, 1 << 20).take(&budget, until).await;
+        let late = throttle.enter(GroupId(3), 1 << 20).take(&budget, until).await;
         assert_eq!(late, Err(Lacking::Window));
-        let (mut next, until) = (throttle.enter(3, 1 << 20), until + Duration::from_secs(1));
+        let (mut next, until) =
+            (throttle.enter(GroupId(3), 1 << 20), until + Duration::from_secs(1));
         let mut waiting = Box::pin(next.take(&budget, until));
         assert_eq!(waiting.as_mut().now_or_never(), None);
         held.drain(..2);
@@ -339,18 +341,19 @@ mod tests {
     async fn a_full_window_holds_up_neither_small_writes_nor_other_shards() {
         let (throttle, budget) = (Throttle::default(), DeltaBudget::new(LIMIT));
         let until = Instant::now() + Duration::from_secs(1);
-        let mut held: Vec<_> = (0..3).map(|_| throttle.enter(1, 1 << 20)).collect();
+        let mut held: Vec<_> = (0..3).map(|_| throttle.enter(GroupId(1), 1 << 20)).collect();
         for room in &mut held {
             assert_eq!(room.take(&budget, until).await, Ok(()));
         }
-        let late = throttle.enter(1, 1 << 20).take(&budget, until).await;
+        let late = throttle.enter(GroupId(1), 1 << 20).take(&budget, until).await;
         assert_eq!(late, Err(Lacking::Window));
 
-        let (mut next, until) = (throttle.enter(1, 1 << 20), until + Duration::from_secs(1));
+        let (mut next, until) =
+            (throttle.enter(GroupId(1), 1 << 20), until + Duration::from_secs(1));
         let mut waiting = Box::pin(next.take(&budget, until));
         assert_eq!(waiting.as_mut().now_or_never(), None);
-        assert!(throttle.enter(1, 100).try_take(&budget));
-        assert_eq!(throttle.enter(2, 1 << 20).take(&budget, until).await, Ok(()));
+        assert!(throttle.enter(GroupId(1), 100).try_take(&budget));
+        assert_eq!(throttle.enter(GroupId(2), 1 << 20).take(&budget, until).await, Ok(()));
         held.clear();
         assert_eq!(waiting.await, Ok(()));
         drop(next);

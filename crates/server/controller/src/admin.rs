@@ -19,6 +19,7 @@ use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
 use quorate_proto::version::{KEYSPACE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
+use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forward, Forwarded, LostResponse};
 use quorate_router::peers::{self, Retry, Target};
@@ -28,7 +29,7 @@ use tokio::time::timeout_at;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::context::{ControllerContext, META, no_leader, outcome_unknown};
+use crate::context::{ControllerContext, no_leader, outcome_unknown};
 use crate::recovery::assess_all;
 use crate::{consistency_checker, keyspaces, reports, seals, split_keys};
 
@@ -144,7 +145,9 @@ async fn forward(
 ) -> Result<ShapeReport, Failure> {
     // The request may itself have been forwarded.
     let context = RequestContext { hops: 0, ..context.clone() };
-    match peers::call(&ctx.node_ctx, &context, Target::Leader(META.0), &PeerOrder(request)).await {
+    match peers::call(&ctx.node_ctx, &context, Target::Leader(GroupId::META), &PeerOrder(request))
+        .await
+    {
         Forwarded::Ok(response) => Ok(response.report.unwrap_or_default()),
         Forwarded::Failed(failure) => Err(failure),
         Forwarded::Lost(_) => Err(response_lost(request)),

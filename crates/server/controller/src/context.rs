@@ -29,9 +29,6 @@ use tracing::info;
 
 use crate::split_search::SplitSearch;
 
-/// The meta group.
-pub const META: GroupId = GroupId(0);
-
 /// Timeout of a request to another node.
 pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -120,8 +117,13 @@ impl ControllerContext {
 
     /// Returns the meta leader as known to the local meta voter, if there is one.
     pub(crate) fn meta_leader(&self) -> Option<u64> {
-        let now =
-            self.node_ctx.engine.shards().get(META).filter(|meta| meta.is_serving())?.leadership();
+        let now = self
+            .node_ctx
+            .engine
+            .shards()
+            .get(GroupId::META)
+            .filter(|meta| meta.is_serving())?
+            .leadership();
         now.leader.filter(|_| !now.is_non_voter).map(|node| node.0)
     }
 
@@ -131,7 +133,7 @@ impl ControllerContext {
 
     /// Reads the map linearizably.
     pub(crate) async fn confirmed_map(&self) -> Result<Arc<Map>, Failure> {
-        match timeout(META_TIMEOUT, self.node_ctx.engine.confirm_leader(META)).await {
+        match timeout(META_TIMEOUT, self.node_ctx.engine.confirm_leader(GroupId::META)).await {
             Ok(Some(_)) => self.node_ctx.map(),
             _ => Err(no_leader()),
         }
@@ -229,7 +231,7 @@ pub(crate) async fn propose(
     checked.map_err(|rule| {
         Failure::of(Reason::ChangeRefused, format!("invalid map change: {rule}"))
     })?;
-    let change = propose_exempt(&node_ctx.engine, META, LocalProposal::barrier(payload));
+    let change = propose_exempt(&node_ctx.engine, GroupId::META, LocalProposal::barrier(payload));
     match timeout(META_TIMEOUT, change).await.map(|it| it.map(|applied| applied.response)) {
         Ok(Ok(CommandResponse::MapChanged { epoch })) => {
             info!(epoch, news = (!events.is_empty()).then(|| events.join("; ")), "map: changed");

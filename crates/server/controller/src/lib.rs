@@ -45,7 +45,7 @@ mod split_merge;
 mod split_search;
 mod throttle;
 
-pub use context::{ControllerContext, META};
+pub use context::ControllerContext;
 pub use grpc::ControllerService;
 pub use map_fetcher::{MapFetcher, MapSourceHint, check_fetched};
 pub use map_updater::MapUpdater;

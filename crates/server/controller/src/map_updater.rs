@@ -25,7 +25,7 @@ use quorate_process::{Fatal, exit_on_storage_error};
 use quorate_proto::ids::Incarnation;
 use quorate_proto::v1::{ClusterMap, MapNode, Reason};
 use quorate_proto::version::{ETCD_URLS_LEVEL, HISTORY_LEVEL};
-use quorate_raft::NodeId;
+use quorate_raft::{GroupId, NodeId};
 use quorate_router::history_mark::needs_run;
 use quorate_router::node_context::NodeContext;
 use quorate_router::time;
@@ -37,7 +37,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use self::version::min_feature_level;
-use crate::context::{META, propose};
+use crate::context::propose;
 use crate::peers::{ConnectedPeers, peer_targets};
 use crate::reconciler::ReplicaReconciler;
 
@@ -100,7 +100,7 @@ impl MapUpdater {
                 }
             }
             let leadership =
-                self.node_ctx.engine.shards().get(META).map(|it| it.watch_leadership());
+                self.node_ctx.engine.shards().get(GroupId::META).map(|it| it.watch_leadership());
             self.propose_changes(started).await;
             tokio::select! {
                 // Until the new run starts, responses carry the mark from before a restart.
@@ -139,8 +139,12 @@ impl MapUpdater {
     }
 
     async fn propose_changes(&self, started: Instant) {
-        let leads =
-            self.node_ctx.engine.shards().get(META).is_some_and(|meta| meta.leadership().is_leader);
+        let leads = self
+            .node_ctx
+            .engine
+            .shards()
+            .get(GroupId::META)
+            .is_some_and(|meta| meta.leadership().is_leader);
         if !leads {
             return;
         }

@@ -14,12 +14,10 @@ use parking_lot::Mutex;
 use quorate_multiraft::Shards;
 use quorate_placement::MoveReason;
 use quorate_proto::v1::{ClusterMap, MapReplica};
-use quorate_raft::ReplicaId;
+use quorate_raft::{GroupId, ReplicaId};
 use quorate_transport::CopyPace;
 use quorate_util::platform::{cpu_limit, machine_cpu_seconds, process_cpu_seconds};
 use quorate_util::token_bucket::TokenBucket;
-
-use crate::context::META;
 
 /// How much unused time a copy may make up for, such as after a disk sync.
 const BURST: Duration = Duration::from_millis(100);
@@ -88,7 +86,7 @@ struct OperationCounter {
 impl OperationCounter {
     fn update(&mut self, shards: &Shards) -> u64 {
         let before = std::mem::take(&mut self.by_replica);
-        for shard in shards.all().values().filter(|shard| shard.group != META) {
+        for shard in shards.all().values().filter(|shard| shard.group != GroupId::META) {
             let (id, stats) = (shard.replica.id, &shard.stats);
             let count =
                 stats.commands.load(Ordering::Relaxed) + stats.reads.load(Ordering::Relaxed);

@@ -110,7 +110,7 @@ fn check_room(writer: &Writer) -> Result<(), Failure> {
          drain while their shards have a leader",
         node_ctx.node.0, budget.limit
     );
-    let failure = Failure { shard: writer.shard, ..Failure::of(Reason::JournalFull, message) };
+    let failure = Failure { shard: writer.shard.0, ..Failure::of(Reason::JournalFull, message) };
     Err(retry_after(failure, 100))
 }
 

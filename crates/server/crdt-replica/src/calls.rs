@@ -7,6 +7,7 @@ use quorate_proto::raft::v1::{
     TransferRightsRequest, TransferRightsResponse,
 };
 use quorate_proto::v1::{CrdtType, Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_router::forward::Forward;
 use quorate_router::routing::not_led;
 use quorate_storage::DiskLevel;
@@ -28,7 +29,7 @@ impl Call for ExchangeRequest {
         // All writes start before the first wait, so that they can share a sync.
         let mut received = Vec::new();
         for push in self.pushes {
-            let writer = ctx.find(push.shard, push.receiver);
+            let writer = ctx.find(GroupId(push.shard), push.receiver);
             let push = wire::decode_push(push).map_err(invalid)?;
             received.push(writer.map(|writer| {
                 let end = writer.replica.receive(&push, writer.room(), ctx.host.now_ms());
@@ -48,7 +49,7 @@ impl Call for ExchangeRequest {
 
 impl Call for GetHeadsRequest {
     async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Failure> {
-        let Some(writer) = ctx.find(self.shard, self.writer) else {
+        let Some(writer) = ctx.find(GroupId(self.shard), self.writer) else {
             let map = ctx.node_ctx.map.stored();
             return match map.is_some_and(|map| map.proto().is_tombstoned(self.shard, self.writer)) {
                 true => Ok(GetHeadsResponse { heads: Vec::new(), gone: true }),
@@ -75,7 +76,7 @@ impl Call for TransferRightsRequest {
     async fn serve(self, ctx: &EventualContext) -> Result<Self::Response, Failure> {
         let Self { shard, key, to, wanted } = self;
         let has_space = ctx.node_ctx.disk.level() != DiskLevel::Critical;
-        let writer = ctx.writer(shard).filter(|_| has_space).ok_or_else(no_writer)?;
+        let writer = ctx.writer(GroupId(shard)).filter(|_| has_space).ok_or_else(no_writer)?;
         let keyspace = writer.local_shard().ok_or_else(no_writer)?.span.keyspace();
         // The cells of other types have no rights to give.
         let schema = Schema { keyspace, crdt_type: CrdtType::Bounded };
@@ -90,8 +91,8 @@ impl Call for ProposeCrdtRequest {
         let command = Command::from_proto(self.command.unwrap_or_default()).map_err(invalid)?;
         let crdt_type = ctx.node_ctx.map.get().and_then(|it| it.proto().crdt_type_of(self.shard));
         let outcome = match crdt_type {
-            Some(_) => proposal::propose(&ctx.node_ctx, self.shard, &command).await,
-            None => Err(not_led(self.shard)),
+            Some(_) => proposal::propose(&ctx.node_ctx, GroupId(self.shard), &command).await,
+            None => Err(not_led(GroupId(self.shard))),
         };
         Ok(wire::encode_outcome(outcome.map_err(|failure| ctx.node_ctx.complete(failure))))
     }

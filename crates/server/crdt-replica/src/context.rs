@@ -24,7 +24,7 @@ pub(crate) struct EventualContext {
     /// The runtime that serves clients.
     pub runtime: Handle,
     /// One writer for every journal on disk, by shard and id.
-    writers: RwLock<BTreeMap<(u64, u64), Arc<Writer>>>,
+    writers: RwLock<BTreeMap<(GroupId, u64), Arc<Writer>>>,
 }
 
 impl EventualContext {
@@ -40,8 +40,8 @@ impl EventualContext {
     }
 
     /// Returns the local writer of a shard, if it can serve clients.
-    pub fn writer(&self, shard: u64) -> Option<Arc<Writer>> {
-        let local = self.node_ctx.engine.shards().get(GroupId(shard))?;
+    pub fn writer(&self, shard: GroupId) -> Option<Arc<Writer>> {
+        let local = self.node_ctx.engine.shards().get(shard)?;
         let writer = self.find(shard, local.replica.id.0).filter(|_| local.is_restored())?;
         if writer.replica.phase() == Phase::Opening {
             writer.observe(&local);
@@ -50,7 +50,7 @@ impl EventualContext {
     }
 
     /// Returns a writer in any phase.
-    pub fn find(&self, shard: u64, id: u64) -> Option<Arc<Writer>> {
+    pub fn find(&self, shard: GroupId, id: u64) -> Option<Arc<Writer>> {
         self.writers.read().get(&(shard, id)).cloned()
     }
 

@@ -67,7 +67,7 @@ impl Leader<'_> {
     }
 
     fn report(&self, failure: &Failure) {
-        if let Some(led) = LedShard::find(&self.ctx.node_ctx, GroupId(self.writer.shard)) {
+        if let Some(led) = LedShard::find(&self.ctx.node_ctx, self.writer.shard) {
             led.report(Job::CrdtSettling, failure);
         }
     }
@@ -125,7 +125,7 @@ impl Leader<'_> {
                     && self.commit(&close).await.is_some()
                 {
                     let (shard, replica, peer) = (self.writer.shard, orphan.id, orphan.node);
-                    warn!(shard, replica, peer, "writer: closed without a handover");
+                    warn!(shard = shard.0, replica, peer, "writer: closed without a handover");
                 }
             }
             sleep(ORPHAN_INTERVAL).await;
@@ -141,7 +141,8 @@ impl Leader<'_> {
     }
 
     async fn has_no_journal(&self, orphan: &Orphan) -> bool {
-        let request = GetHeadsRequest { shard: self.writer.shard, writer: orphan.id, min_index: 0 };
+        let request =
+            GetHeadsRequest { shard: self.writer.shard.0, writer: orphan.id, min_index: 0 };
         let response = timeout(ORPHAN_INTERVAL, peers::call(self.ctx, orphan.node, request)).await;
         matches!(response, Ok(Ok(response)) if response.gone)
     }
@@ -156,9 +157,14 @@ struct Orphan {
 }
 
 impl Orphan {
-    fn of(map: &ClusterMap, shard: u64, id: u64, writer: &quorate_crdt::Writer) -> Option<Self> {
+    fn of(
+        map: &ClusterMap,
+        shard: GroupId,
+        id: u64,
+        writer: &quorate_crdt::Writer,
+    ) -> Option<Self> {
         // Neither holds in a map that is older than the writer, and so may lack its directory.
-        if !map.is_tombstoned(shard, id) && !map.replica(shard, id)?.is_lost() {
+        if !map.is_tombstoned(shard.0, id) && !map.replica(shard.0, id)?.is_lost() {
             return None;
         }
         let node = map.node(writer.node).filter(|node| !node.is_gone());
@@ -189,7 +195,7 @@ mod tests {
         let map = ClusterMap { nodes, next_replica_id: 10, ..ClusterMap::default() };
         let is_abandoned = |id, node, directory| {
             let writer = quorate_crdt::Writer { node, incarnation: Incarnation(directory) };
-            Orphan::of(&map, 5, id, &writer).map(|orphan| orphan.is_abandoned)
+            Orphan::of(&map, GroupId(5), id, &writer).map(|orphan| orphan.is_abandoned)
         };
         assert_eq!(is_abandoned(9, 1, 7), Some(false), "it can still hand over");
         assert_eq!(is_abandoned(9, 1, 8), Some(true), "its directory was replaced");

@@ -40,7 +40,7 @@ pub(crate) async fn run(ctx: Arc<EventualContext>, writer: Arc<Writer>) {
     writer.stop();
     if durably(|done| ctx.host.journal.delete(writer.key(), done)).await {
         ctx.remove(&writer);
-        info!(shard = writer.shard, replica = writer.id, "journal: deleted");
+        info!(shard = writer.shard.0, replica = writer.id, "journal: deleted");
     }
 }
 
@@ -102,7 +102,7 @@ async fn open_and_close(ctx: &EventualContext, writer: &Writer) {
                 writer.wait_until(|replica| replica.phase() != Phase::Opening).await;
             }
             Some(Err(error @ Rejected::TooManyWriters)) => {
-                warn!(shard = writer.shard, replica = writer.id, %error, "writer: not opened");
+                warn!(shard = writer.shard.0, replica = writer.id, %error, "writer: not opened");
             }
             Some(Err(_)) | None => {}
         }
@@ -121,7 +121,7 @@ fn due_command(writer: &Writer, replica: &Replica) -> Option<Command> {
     } else if writer.is_damaged {
         // Until the replica is removed, `kvnode recover` may repair the journal under the same id.
         let map = writer.host.node_ctx.map.stored()?;
-        if !map.proto().is_tombstoned(writer.shard, writer.id) {
+        if !map.proto().is_tombstoned(writer.shard.0, writer.id) {
             return None;
         }
     }

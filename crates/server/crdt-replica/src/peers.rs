@@ -33,11 +33,11 @@ pub(crate) async fn call<C: Call>(
 pub(crate) async fn heads(
     ctx: &EventualContext,
     node: u64,
-    shard: u64,
+    shard: GroupId,
     writer: u64,
     min_index: u64,
 ) -> Result<Vec<Dot>, Failure> {
-    match call(ctx, node, GetHeadsRequest { shard, writer, min_index }).await {
+    match call(ctx, node, GetHeadsRequest { shard: shard.0, writer, min_index }).await {
         Ok(response) if !response.gone => Ok(dots_from_proto(&response.heads)),
         _ => Err(silent(shard, [node])),
     }
@@ -51,7 +51,7 @@ pub(crate) async fn request_rights(
     key: Bytes,
     wanted: u64,
 ) -> Result<Option<Dot>, Failure> {
-    let request = TransferRightsRequest { shard: asker.shard, key, to: asker.id, wanted };
+    let request = TransferRightsRequest { shard: asker.shard.0, key, to: asker.id, wanted };
     let response = call(ctx, node, request).await.map_err(|_| silent(asker.shard, [node]))?;
     Ok(response.transfer.map(Dot::from))
 }
@@ -59,12 +59,12 @@ pub(crate) async fn request_rights(
 /// Has the leader of a shard propose a command, at most once.
 pub(crate) async fn propose(
     ctx: &EventualContext,
-    shard: u64,
+    shard: GroupId,
     command: &Command,
 ) -> Result<Committed, Failure> {
     let (node_ctx, context) = (&ctx.node_ctx, RequestContext::untimed());
-    let request = ProposeCrdtRequest { shard, command: Some(command.to_proto()) };
-    let response = if LedShard::find(node_ctx, GroupId(shard)).is_some() {
+    let request = ProposeCrdtRequest { shard: shard.0, command: Some(command.to_proto()) };
+    let response = if LedShard::find(node_ctx, shard).is_some() {
         request.serve(ctx).await
     } else {
         peers::call(node_ctx, &context, Target::Leader(shard), &request).await.into_result()
@@ -73,7 +73,7 @@ pub(crate) async fn propose(
 }
 
 /// The failure of a request that needs the writers on `nodes`.
-pub(crate) fn silent(shard: u64, nodes: impl IntoIterator<Item = u64>) -> Failure {
+pub(crate) fn silent(shard: GroupId, nodes: impl IntoIterator<Item = u64>) -> Failure {
     let nodes: Vec<_> = nodes.into_iter().map(|node| format!("n{node}")).collect();
     let noun = if nodes.len() == 1 { "writer" } else { "writers" };
     let predicate = format!(

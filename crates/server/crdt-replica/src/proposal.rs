@@ -21,10 +21,10 @@ pub(crate) struct Committed {
 /// updates that are already acknowledged.
 pub(crate) async fn propose(
     node_ctx: &Arc<NodeContext>,
-    shard: u64,
+    shard: GroupId,
     command: &Command,
 ) -> Result<Committed, Failure> {
-    let led = LedShard::find(node_ctx, GroupId(shard)).ok_or_else(|| not_led(shard))?;
+    let led = LedShard::find(node_ctx, shard).ok_or_else(|| not_led(shard))?;
     let applied = led.propose(command::crdt(command), LogTime(0)).await?;
     let result = match applied.response {
         CommandResponse::Crdt(applied) => Ok(applied),

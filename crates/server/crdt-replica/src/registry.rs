@@ -48,14 +48,14 @@ pub(crate) async fn run(ctx: Arc<EventualContext>) {
 
 /// Ends a writer whose replica the map has removed.
 pub(crate) fn follow_map(writer: &Writer, map: &ClusterMap) {
-    if map.is_tombstoned(writer.shard, writer.id) {
-        if map.shard(writer.shard).is_none() {
+    if map.is_tombstoned(writer.shard.0, writer.id) {
+        if map.shard(writer.shard.0).is_none() {
             // Its keyspace was dropped.
             writer.stop();
         } else if matches!(writer.replica.phase(), Phase::Opening | Phase::Open) {
             writer.replica.hand_over(false);
             let (shard, updates) = (writer.shard, writer.replica.status().unsettled);
-            info!(shard, replica = writer.id, updates, "journal: handing over");
+            info!(shard = shard.0, replica = writer.id, updates, "journal: handing over");
         }
     }
     writer.notify();
@@ -67,7 +67,7 @@ fn without_writer(ctx: &EventualContext, map: &ClusterMap) -> Vec<Arc<ReplicaHan
         let local = ctx.node_ctx.engine.shards().get(GroupId(shard.id))?;
         let replica = shard.replicas.iter().find(|it| it.replica_id == local.replica.id.0)?;
         let should_write = (replica.is_voter() || replica.reader) && !local.is_damaged();
-        (should_write && ctx.find(shard.id, replica.replica_id).is_none()).then_some(local)
+        (should_write && ctx.find(GroupId(shard.id), replica.replica_id).is_none()).then_some(local)
     };
     let keyspaces = map.keyspaces.iter().filter(|keyspace| keyspace.is_crdt());
     keyspaces.flat_map(|keyspace| map.shards_in(keyspace.id)).filter_map(local).collect()

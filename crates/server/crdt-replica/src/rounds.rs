@@ -41,7 +41,8 @@ pub(crate) async fn run(
                 round.confirm(index.map_err(|_| not_led(shard))?);
             }
             Step::Wait => {
-                let late = |_| Failure { shard, ..read_timeout("the updates of other writers") };
+                let late =
+                    |_| Failure { shard: shard.0, ..read_timeout("the updates of other writers") };
                 timeout_at(deadline, changed).await.map_err(late)?;
             }
             Step::Done(commands) => return Ok(commands),
@@ -72,7 +73,13 @@ async fn ask(
     }
 }
 
-async fn heads(ctx: &EventualContext, node: u64, shard: u64, id: u64, min_index: u64) -> Vec<Dot> {
+async fn heads(
+    ctx: &EventualContext,
+    node: u64,
+    shard: GroupId,
+    id: u64,
+    min_index: u64,
+) -> Vec<Dot> {
     let mut backoff = BACKOFF;
     loop {
         if let Ok(heads) = peers::heads(ctx, node, shard, id, min_index).await {
@@ -87,7 +94,7 @@ pub(crate) async fn apply_read_index(ctx: &EventualContext, writer: &Writer) -> 
     let mut backoff = BACKOFF;
     loop {
         let (grant, granted) = oneshot::channel();
-        let request = ReadIndexRequest { group: GroupId(writer.shard), by_lease: false, grant };
+        let request = ReadIndexRequest { group: writer.shard, by_lease: false, grant };
         if ctx.node_ctx.engine.read(request)
             && let Ok(ReadGrant::Ready(index)) = granted.await
         {

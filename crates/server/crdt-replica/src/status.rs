@@ -24,7 +24,7 @@ fn describe(writer: &Writer) -> JournalStatus {
     };
     let nodes: BTreeSet<_> = writer.replica.ledger().writers.values().map(|it| it.node).collect();
     JournalStatus {
-        shard: writer.shard,
+        shard: writer.shard.0,
         replica_id: writer.id,
         state: state.into(),
         bytes: status.bytes,

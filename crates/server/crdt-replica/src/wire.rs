@@ -8,12 +8,13 @@ use quorate_crdt::{Applied, Effect, Malformed, Rejected, Update, dots_from_proto
 use quorate_proto::raft::v1::propose_crdt_response::Result as Proposed;
 use quorate_proto::raft::v1::{CrdtRejection, JournalAck, JournalPush, ProposeCrdtResponse};
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 
 use crate::proposal::Committed;
 
-pub(crate) fn encode_push(shard: u64, receiver: u64, push: &Push) -> JournalPush {
+pub(crate) fn encode_push(shard: GroupId, receiver: u64, push: &Push) -> JournalPush {
     JournalPush {
-        shard,
+        shard: shard.0,
         sender: push.sender,
         receiver,
         held: dots_to_proto(push.held.iter().copied()),

@@ -35,7 +35,7 @@ impl Host {
 }
 
 pub(crate) struct Writer {
-    pub shard: u64,
+    pub shard: GroupId,
     /// The id of the replica, which the writer may outlive.
     pub id: u64,
     pub replica: Replica,
@@ -64,7 +64,7 @@ impl Writer {
             nonce: rand::random(),
         };
         let writer = Self {
-            shard: group.0,
+            shard: group,
             id: id.0,
             is_damaged: journal.is_damaged || updates.len() < count,
             replica: Replica::recover(identity, updates, host.now_ms()),
@@ -84,12 +84,12 @@ impl Writer {
     }
 
     pub fn key(&self) -> ReplicaKey {
-        (GroupId(self.shard), ReplicaId(self.id))
+        (self.shard, ReplicaId(self.id))
     }
 
     /// Returns the Raft replica in any state. Its successor cannot start while the handle is held.
     pub fn raft_replica(&self) -> Option<Arc<ReplicaHandle>> {
-        let shard = self.host.node_ctx.engine.shards().get(GroupId(self.shard))?;
+        let shard = self.host.node_ctx.engine.shards().get(self.shard)?;
         (shard.replica.id.0 == self.id).then_some(shard)
     }
 
@@ -127,7 +127,7 @@ impl Writer {
             peers.extend(self.replica.ledger().writers.iter().map(|(id, it)| (*id, it.node)));
         } else if let Some(map) = self.host.node_ctx.map.get() {
             // Without rows, the list of writers is unknown or outdated.
-            let replicas = map.proto().replicas_of(self.shard).iter().filter(|it| !it.is_lost());
+            let replicas = map.proto().replicas_of(self.shard.0).iter().filter(|it| !it.is_lost());
             peers.extend(replicas.map(|it| (it.replica_id, it.node_id)));
         }
         peers.remove(&self.id);

@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use quorate_auth::{Authorizer, Caller};
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_router::context::{RequestContext, given_timeout};
 use quorate_router::node_context::NodeContext;
 use quorate_router::routing::wait_for_route;
@@ -126,7 +127,7 @@ pub(crate) async fn wait_for_shard(keyspace: &Keyspace, delay: Duration) {
         map.proto().shards_in(id).first().map(|shard| shard.id)
     });
     // Without a shard, the next attempt depends on the meta group.
-    wait_for_route(&node_ctx, shard.unwrap_or(0), delay).await;
+    wait_for_route(&node_ctx, GroupId(shard.unwrap_or(0)), delay).await;
 }
 
 /// Repeats a read for as long as the shard is unavailable.

@@ -121,7 +121,9 @@ impl EtcdShards {
             };
             match served {
                 Served::Here(response) => return Ok(response),
-                Served::Sealed => routing::wait_for_children(node_ctx, context, owner.id).await?,
+                Served::Sealed => {
+                    routing::wait_for_children(node_ctx, context, GroupId(owner.id)).await?;
+                }
                 Served::Elsewhere => {
                     // An older replica could not continue the response of a newer one.
                     let defers = request.defers && map.cluster_version() >= VALUES_LEVEL;
@@ -163,8 +165,8 @@ impl EtcdShards {
         loop {
             let map = node_ctx.map()?;
             let target = Target::find(node_ctx, &map, keyspace)?;
-            let (shard, started) = (target.owner.id, Instant::now());
-            let attempt = match LedShard::find(node_ctx, GroupId(shard)) {
+            let (shard, started) = (GroupId(target.owner.id), Instant::now());
+            let attempt = match LedShard::find(node_ctx, shard) {
                 Some(led) => {
                     let proposed = target.leader(&led, context).propose(command.clone()).await;
                     proposed.map_or_else(Forwarded::Failed, Forwarded::Ok)
@@ -176,7 +178,7 @@ impl EtcdShards {
             }
             let failure = match attempt.into_result() {
                 Ok(response) => return Ok(response),
-                Err(failure) => Failure { shard, ..failure },
+                Err(failure) => Failure { shard: shard.0, ..failure },
             };
             retry.pause(node_ctx, context, failure).await?;
         }
@@ -213,7 +215,7 @@ impl EtcdShards {
         let map = node_ctx.map()?;
         let target = Target::find(node_ctx, &map, request.keyspace)?;
         let Some(led) = LedShard::find(node_ctx, GroupId(target.owner.id)) else {
-            return Err(node_ctx.complete(not_led(target.owner.id)));
+            return Err(node_ctx.complete(not_led(GroupId(target.owner.id))));
         };
         let (target, led) = (&target, &led);
         let propose = |command: EtcdCommand| async move {

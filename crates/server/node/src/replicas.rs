@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_controller::{META, ReplicaReconciler};
+use quorate_controller::ReplicaReconciler;
 use quorate_datadir::ClusterIdentity;
 use quorate_multiraft::scrub::{self, LastRun};
 use quorate_multiraft::{Engine, ReplicaHandle, create_replicas, replica_init};
@@ -40,7 +40,7 @@ pub(crate) fn open_replicas(
     let mut has_meta = false;
     for store in stores {
         let (group, replica) = (store.header().group, store.header().replica);
-        has_meta |= group == META;
+        has_meta |= group == GroupId::META;
         let scrub_first = last_run == LastRun::MayHaveLost && (has_lost || !store.is_in_tables());
         match node_ctx.engine.add(store, recovered.remove(&(group, replica)), scrub_first) {
             Ok(shard) if scrub_first => waiting.push(shard),
@@ -57,7 +57,7 @@ pub(crate) fn open_replicas(
             error!(shard = group.0, "replica: not opened, log entries but no state");
         }
     }
-    has_meta |= damaged.contains(&META);
+    has_meta |= damaged.contains(&GroupId::META);
     let map = node_ctx.map.get();
     let with_id = |group: GroupId| {
         let mut all = map.iter().flat_map(|map| map.proto().replicas_of(group.0));
@@ -69,7 +69,7 @@ pub(crate) fn open_replicas(
     let initial_members =
         bootstrapped.iter().flat_map(|formed| formed.members.keys()).map(|node| node.0);
     let replicas = voters_of(&meta_replicas(initial_members));
-    let wanted = replica_init(META, &replicas, node_ctx.node, ShardSpan::ALL, 1);
+    let wanted = replica_init(GroupId::META, &replicas, node_ctx.node, ShardSpan::ALL, 1);
     // A stored map shows that this is not the first start, so the meta group is not recreated.
     if let (false, None, Some(meta)) = (has_meta, node_ctx.map.get(), wanted) {
         create_replicas(sled, &node_ctx.budget, &node_ctx.engine, node_ctx.node, vec![meta])

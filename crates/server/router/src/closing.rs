@@ -56,12 +56,13 @@ impl Forward for CloseTimeRequest {
 pub fn close<'a>(
     node_ctx: &'a Arc<NodeContext>,
     context: &'a RequestContext,
-    shard: u64,
+    shard: GroupId,
     time: LogTime,
 ) -> BoxFuture<'a, Result<(), Failure>> {
     Box::pin(async move {
         let map_epoch = node_ctx.map.epoch();
-        let request = CloseTimeRequest { shard, time: time.0.max(1), range: None, map_epoch };
+        let request =
+            CloseTimeRequest { shard: shard.0, time: time.0.max(1), range: None, map_epoch };
         resolve(node_ctx, &subrequest(context), &request).await.map(drop)
     })
 }
@@ -91,7 +92,7 @@ pub(crate) fn resolve<'a>(
             if is_resolved(&watermark) {
                 return Ok(times(&watermark, request));
             } else if watermark.sealed {
-                return Err(replaced(request.shard));
+                return Err(replaced(shard.group));
             }
             match routing::leader_of(&shard, shard.leadership()) {
                 LeaderLocation::Local if Instant::now() >= until => {
@@ -102,7 +103,7 @@ pub(crate) fn resolve<'a>(
                 _ if Instant::now() >= leader_deadline => {
                     return Err(no_leader(&shard, "no leader can be reached to close a time"));
                 }
-                _ => match peers::call(node_ctx, context, Target::Leader(request.shard), request)
+                _ => match peers::call(node_ctx, context, Target::Leader(shard.group), request)
                     .await
                 {
                     Forwarded::Ok(response) => return Ok(response),
@@ -132,7 +133,8 @@ pub(crate) async fn forward(
     request: &CloseTimeRequest,
 ) -> Result<CloseTimeResponse, Failure> {
     let map = node_ctx.map()?;
-    let owner = map.shard(GroupId(request.shard)).ok_or_else(|| replaced(request.shard))?;
+    let owner =
+        map.shard(GroupId(request.shard)).ok_or_else(|| replaced(GroupId(request.shard)))?;
     peers::call(node_ctx, context, Target::Replica(owner), request).await.into_result()
 }
 
@@ -146,7 +148,7 @@ fn request_tick(
     match time.millis().saturating_sub(time::ceiling(node_ctx).millis()) {
         0 => {}
         1..=CEILING_WAIT_MS => return Ok(()),
-        excess_ms => return Err(in_the_future(group.0, time, excess_ms)),
+        excess_ms => return Err(in_the_future(group, time, excess_ms)),
     }
     let (engine, metrics) = (node_ctx.engine.clone(), node_ctx.metrics.clone());
     node_ctx.closers.request(group, time, move |after| {
@@ -159,10 +161,10 @@ fn request_tick(
     Ok(())
 }
 
-fn in_the_future(shard: u64, time: LogTime, excess_ms: u64) -> Failure {
+fn in_the_future(shard: GroupId, time: LogTime, excess_ms: u64) -> Failure {
     let message =
         format!("time {time} is in the future, {excess_ms} ms beyond what the clocks allow");
-    Failure { shard, log_time: time.0, ..Failure::of(Reason::TimeAhead, message) }
+    Failure { shard: shard.0, log_time: time.0, ..Failure::of(Reason::TimeAhead, message) }
 }
 
 fn unresolved(shard: &ReplicaHandle, watermark: &Watermark, request: &CloseTimeRequest) -> Failure {

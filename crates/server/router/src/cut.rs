@@ -270,11 +270,11 @@ async fn current_time(
     match ready_for(node_ctx, context, &shard, &Consistency::Linearizable, &scope).await? {
         ReadRoute::Local(_) => wait_for_recording(node_ctx, context, &shard).await?,
         ReadRoute::Forward => return closing::forward(node_ctx, context, request).await,
-        ReadRoute::Reroute => return Err(replaced(request.shard)),
+        ReadRoute::Reroute => return Err(replaced(shard.group)),
     }
     let watermark = shard.watermark();
     match watermark.sealed {
-        true => Err(replaced(request.shard)),
+        true => Err(replaced(shard.group)),
         false => Ok(closing::times(&watermark, request)),
     }
 }
@@ -295,7 +295,8 @@ impl Cut<'_> {
         let (latest, shard) = latest.unwrap_or_default();
         let time = latest.max(earliest.0).max(known::earliest_cut(self.node_ctx, self.keyspaces));
         if current.values().any(|times| times.resolved_time < time) {
-            let explain = |failure| if time == latest { blame(shard, failure) } else { failure };
+            let explain =
+                |failure| if time == latest { blame(GroupId(shard), failure) } else { failure };
             current.extend(self.query(time, &current).await.map_err(explain)?);
         }
         self.node_ctx.metrics.calls.fresh_cuts.inc();
@@ -339,7 +340,7 @@ impl Cut<'_> {
 }
 
 /// Explains a TIME_AHEAD whose time the caller did not choose.
-fn blame(shard: u64, mut failure: Failure) -> Failure {
+fn blame(GroupId(shard): GroupId, mut failure: Failure) -> Failure {
     if failure.reason() == Reason::TimeAhead {
         failure.message = format!(
             "a cut must include shard {shard}, whose log {}; correct the clocks, or run `kvctl \
@@ -351,6 +352,6 @@ fn blame(shard: u64, mut failure: Failure) -> Failure {
     failure
 }
 
-fn unavailable(shard: u64, message: String) -> Failure {
-    retry_after(Failure { shard, ..Failure::of(Reason::NoLeader, message) }, 100)
+fn unavailable(shard: GroupId, message: String) -> Failure {
+    retry_after(Failure { shard: shard.0, ..Failure::of(Reason::NoLeader, message) }, 100)
 }

@@ -11,7 +11,7 @@ use quorate_proto::pipeline::{Answer, Operation, PipelineError, PipelineSender};
 use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{Failure, Outcome, PipelineOperation, Reason, Receipt};
-use quorate_raft::NodeId;
+use quorate_raft::{GroupId, NodeId};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -180,7 +180,7 @@ pub(crate) struct Hop<'a> {
     pub node: NodeId,
     pub address: &'a str,
     /// The shard to whose leader the node should pass the request.
-    pub relay_to_leader_of: Option<u64>,
+    pub relay_to_leader_of: Option<GroupId>,
 }
 
 /// Sends a request once.
@@ -210,7 +210,7 @@ async fn send_separately<R: Forward>(
         connections.stream(node, address, message.pool(), metadata).map_err(Forwarded::NotSent)?;
     context.forward_into(metadata).map_err(Forwarded::Failed)?;
     if let Some(shard) = relay_to_leader_of {
-        metadata.insert(RELAY_HEADER, shard.into());
+        metadata.insert(RELAY_HEADER, shard.0.into());
     }
     let left = context.remaining();
     request.set_timeout(left);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use quorate_proto::v1::Failure;
+use quorate_raft::GroupId;
 use tokio::time::Instant;
 use tracing::warn;
 
@@ -60,11 +61,11 @@ impl JobFailures {
     }
 
     /// Counts a failure, and logs it unless the job has just logged one with the same reason.
-    pub fn report(&self, job: Job, shard: u64, failure: &Failure) {
+    pub fn report(&self, job: Job, shard: GroupId, failure: &Failure) {
         self.counts[job as usize].inc();
         if self.is_due(job, failure) {
             let (task, error) = (Job::LABELS[job as usize], &failure.message);
-            warn!(task, shard, %error, "background task: failed; it is retried");
+            warn!(task, shard = shard.0, %error, "background task: failed; it is retried");
         }
     }
 
@@ -88,7 +89,7 @@ mod tests {
     async fn every_failure_is_counted_and_each_cause_is_logged_once_in_a_while() {
         let failures = JobFailures::new(|_| Counter::default());
         let [full, slow] = [Reason::Overloaded, Reason::ReadTimeout].map(|it| Failure::of(it, ""));
-        (0..3).for_each(|shard| failures.report(Job::Retention, shard, &full));
+        (0..3).for_each(|shard| failures.report(Job::Retention, GroupId(shard), &full));
         assert_eq!(failures.counts.each_ref().map(Counter::get), [0, 3, 0, 0, 0, 0, 0, 0]);
         assert!(!failures.is_due(Job::Retention, &full));
         assert!(failures.is_due(Job::Retention, &slow) && failures.is_due(Job::KeyExpiry, &full));

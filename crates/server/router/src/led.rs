@@ -135,7 +135,9 @@ impl LedShard {
         Box::pin(async move {
             let applied = timeout_at(deadline, self.propose(command, LogTime(0))).await;
             let shard = self.shard.group.0;
-            applied.map_err(|_| failure(Reason::OutcomeUnknown, shard, "did not commit in time"))?
+            applied.map_err(|_| {
+                failure(Reason::OutcomeUnknown, GroupId(shard), "did not commit in time")
+            })?
         })
     }
 
@@ -154,13 +156,13 @@ impl LedShard {
     /// Logs and counts the failure of a job, unless the next leader has taken it over.
     pub fn report(&self, job: Job, failure: &Failure) {
         if self.is_led() {
-            self.node_ctx.metrics.jobs.report(job, self.shard.group.0, failure);
+            self.node_ctx.metrics.jobs.report(job, self.shard.group, failure);
         }
     }
 }
 
 fn leading(node_ctx: &NodeContext, group: GroupId) -> Option<(Arc<ReplicaHandle>, Term)> {
-    let shard = node_ctx.engine.shards().get(group).filter(|_| group != GroupId(0))?;
+    let shard = node_ctx.engine.shards().get(group).filter(|_| group != GroupId::META)?;
     let leadership = shard.leadership();
     let is_led = leadership.is_leader && shard.is_serving() && shard.seal().is_none();
     is_led.then_some((shard, leadership.term))
@@ -190,7 +192,7 @@ pub fn propose(
 
 /// Creates a failure whose message has the shard as its subject.
 #[must_use]
-pub fn failure(reason: Reason, shard: u64, predicate: &str) -> Failure {
+pub fn failure(reason: Reason, GroupId(shard): GroupId, predicate: &str) -> Failure {
     Failure { shard, ..Failure::of(reason, format!("shard {shard} {predicate}")) }
 }
 

@@ -53,7 +53,7 @@ impl MapSync for MetaGroupSync {
 }
 
 async fn sync(node_ctx: &Arc<NodeContext>) -> bool {
-    if let Some(meta) = node_ctx.engine.shards().get(GroupId(0)).filter(|it| it.is_serving()) {
+    if let Some(meta) = node_ctx.engine.shards().get(GroupId::META).filter(|it| it.is_serving()) {
         let context = RequestContext::internal();
         let route = ready(node_ctx, &context, &meta, &Consistency::Linearizable).await;
         if matches!(route, Ok(ReadRoute::Local(_))) {

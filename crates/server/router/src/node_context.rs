@@ -250,7 +250,7 @@ impl NodeContext {
     /// OVERLOADED if they cannot by `until`.
     pub async fn wait_for_room(
         &self,
-        shard: u64,
+        shard: GroupId,
         bytes: u64,
         until: Instant,
     ) -> Result<WriteRoom<'_>, Failure> {
@@ -318,18 +318,19 @@ impl NodeContext {
     ///
     /// # Errors
     /// DISK_FULL, with a retry delay.
-    pub fn check_disks(&self, shard: u64, frees_space: bool) -> Result<(), Failure> {
+    pub fn check_disks(&self, shard: GroupId, frees_space: bool) -> Result<(), Failure> {
         self.check_disk(frees_space)?;
         if frees_space || !self.members.has_tight_disk() {
             return Ok(());
         }
         let map = self.map()?;
-        let owner = map.shard(GroupId(shard));
+        let owner = map.shard(shard);
         let full = owner.and_then(|it| self.members.needed_full_disk(&it.replicas, self.node));
         let Some(NodeId(node)) = full else { return Ok(()) };
         let message = format!(
             "disk reserve in use on node {node}, which shard {shard} needs for a majority: only \
-             deletes are accepted"
+             deletes are accepted",
+            shard = shard.0
         );
         Err(retry_after(self.failure(Reason::DiskFull, message), 1_000))
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_raft::NodeId;
+use quorate_raft::{GroupId, NodeId};
 use tokio::time::Instant;
 
 /// How long a silent node or a replica with a setback is tried last.
@@ -27,15 +27,14 @@ pub enum Setback {
 /// The last known leaders, and the nodes and replicas to avoid.
 #[derive(Debug, Default)]
 pub struct Observations {
-    /// By shard.
-    leaders: Mutex<BTreeMap<u64, NodeId>>,
+    leaders: Mutex<BTreeMap<GroupId, NodeId>>,
     /// When each node last failed to respond.
     silent: Mutex<BTreeMap<NodeId, Instant>>,
-    setbacks: Mutex<BTreeMap<(u64, NodeId, Setback), Instant>>,
+    setbacks: Mutex<BTreeMap<(GroupId, NodeId, Setback), Instant>>,
 }
 
 impl Observations {
-    pub(crate) fn leader(&self, shard: u64) -> Option<NodeId> {
+    pub(crate) fn leader(&self, shard: GroupId) -> Option<NodeId> {
         self.leaders.lock().get(&shard).copied()
     }
 
@@ -47,14 +46,14 @@ impl Observations {
 
     /// When a replica had a recent setback of this kind.
     #[must_use]
-    pub fn setback(&self, shard: u64, node: NodeId, kind: Setback) -> Option<Instant> {
+    pub fn setback(&self, shard: GroupId, node: NodeId, kind: Setback) -> Option<Instant> {
         self.setbacks.lock().get(&(shard, node, kind)).copied().filter(is_recent)
     }
 
     /// Records a response, and the leader that it names. An id of 0 names nothing.
-    pub fn record_response(&self, node: NodeId, shard: u64, leader: u64) {
+    pub fn record_response(&self, node: NodeId, shard: GroupId, leader: u64) {
         self.silent.lock().remove(&node);
-        if shard != 0 && leader != 0 {
+        if shard != GroupId::META && leader != 0 {
             self.leaders.lock().insert(shard, NodeId(leader));
         }
     }
@@ -67,18 +66,18 @@ impl Observations {
     }
 
     /// Records that a node has served as the leader of a shard, or that a follower has named it.
-    pub(crate) fn record_leader(&self, shard: u64, node: NodeId) {
+    pub(crate) fn record_leader(&self, shard: GroupId, node: NodeId) {
         self.leaders.lock().insert(shard, node);
         self.setbacks.lock().remove(&(shard, node, Setback::NotLeader));
     }
 
     /// Makes calls prefer the shard's other replicas for a while.
-    pub fn record_setback(&self, shard: u64, node: NodeId, kind: Setback) {
+    pub fn record_setback(&self, shard: GroupId, node: NodeId, kind: Setback) {
         self.setbacks.lock().insert((shard, node, kind), Instant::now());
     }
 
     /// Forgets what has expired, and the leaders of the shards that `exists` rejects.
-    pub(crate) fn prune(&self, exists: impl Fn(u64) -> bool) {
+    pub(crate) fn prune(&self, exists: impl Fn(GroupId) -> bool) {
         self.leaders.lock().retain(|shard, _| exists(*shard));
         self.silent.lock().retain(|_, at| is_recent(at));
         self.setbacks.lock().retain(|_, at| is_recent(at));
@@ -105,7 +104,7 @@ mod tests {
             seen.record_silence(NODE, answers.then_some(TIMEOUT_MIN));
             assert!(seen.is_silent(NODE) && !seen.is_silent(NodeId(4)));
             match answers {
-                true => seen.record_response(NODE, 0, 0),
+                true => seen.record_response(NODE, GroupId::META, 0),
                 false => tokio::time::advance(AVOID_FOR).await,
             }
             assert!(!seen.is_silent(NODE));
@@ -116,13 +115,13 @@ mod tests {
     async fn removed_shards_and_nodes_do_not_accumulate() {
         let seen = Observations::default();
         for id in 1..=100 {
-            seen.record_response(NODE, id, NODE.0);
-            seen.record_setback(id, NODE, Setback::Failed);
+            seen.record_response(NODE, GroupId(id), NODE.0);
+            seen.record_setback(GroupId(id), NODE, Setback::Failed);
             seen.record_silence(NodeId(id), None);
         }
         tokio::time::advance(AVOID_FOR).await;
-        seen.prune(|shard| shard == 7);
-        assert_eq!(*seen.leaders.lock(), [(7, NODE)].into());
+        seen.prune(|shard| shard == GroupId(7));
+        assert_eq!(*seen.leaders.lock(), [(GroupId(7), NODE)].into());
         assert_eq!(seen.silent.lock().len() + seen.setbacks.lock().len(), 0);
     }
 }

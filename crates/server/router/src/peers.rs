@@ -20,7 +20,7 @@ mod upkeep;
 
 use quorate_multiraft::ReplicaHandle;
 use quorate_proto::v1::{Failure, MapShard, Outcome, Reason};
-use quorate_raft::NodeId;
+use quorate_raft::{GroupId, NodeId};
 use tokio::time::Instant;
 
 use crate::context::RequestContext;
@@ -42,14 +42,14 @@ pub use upkeep::keep_up;
 /// The nodes that may serve a request. This node is never one of them.
 #[derive(Clone, Copy, Debug)]
 pub enum Target<'a> {
-    /// The leader of a shard, or of the meta group for 0.
-    Leader(u64),
+    /// The leader of a shard or of the meta group.
+    Leader(GroupId),
     /// Any replica of a shard.
     Replica(&'a MapShard),
     /// The nearest writer of a CRDT shard, or `only` the one on that node.
     Writer {
         /// The shard.
-        shard: u64,
+        shard: GroupId,
         /// The node that must serve.
         only: Option<NodeId>,
     },
@@ -68,7 +68,9 @@ pub async fn call<R: Forward>(
     // The rarer paths are boxed to keep the future of every write small.
     let (shard, nodes) = match target {
         Target::Node(node) => return Box::pin(call.send(context, node, None)).await,
-        Target::Replica(owner) => (owner.id, by_health(node_ctx, owner.id, &owner.replicas)),
+        Target::Replica(owner) => {
+            (GroupId(owner.id), by_health(node_ctx, GroupId(owner.id), &owner.replicas))
+        }
         Target::Writer { shard, only } => (shard, by_distance(node_ctx, shard, only)),
         Target::Leader(shard) => match leader_route(node_ctx, context, shard, request) {
             LeaderRoute::Known(node, _) if R::ON_LOSS == LostResponse::Write => {
@@ -97,7 +99,7 @@ struct Call<'a, R> {
 
 impl<R: Forward> Call<'_, R> {
     /// Tries nodes until one gives a final response.
-    async fn in_order(&self, shard: u64, nodes: &[NodeId]) -> Forwarded<R::Response> {
+    async fn in_order(&self, shard: GroupId, nodes: &[NodeId]) -> Forwarded<R::Response> {
         let Self { node_ctx, context, request } = *self;
         let (may_repeat, is_write) = (request.is_idempotent(), R::ON_LOSS == LostResponse::Write);
         let until = match request.patience() {
@@ -158,7 +160,7 @@ impl<R: Forward> Call<'_, R> {
     }
 
     /// Calls a node that may lead, or that `relays` the call. Successive calls search the replicas.
-    async fn guess(&self, shard: u64, node: NodeId, relays: bool) -> Forwarded<R::Response> {
+    async fn guess(&self, shard: GroupId, node: NodeId, relays: bool) -> Forwarded<R::Response> {
         let mut guess = Guess { node_ctx: self.node_ctx, shard, node, is_right: false };
         let attempt = self.attempt(self.context.deadline, 1);
         let forwarded = self.send(&attempt, node, relays.then_some(shard)).await;
@@ -195,7 +197,7 @@ impl<R: Forward> Call<'_, R> {
         &self,
         context: &RequestContext,
         node: NodeId,
-        relay_to_leader_of: Option<u64>,
+        relay_to_leader_of: Option<GroupId>,
     ) -> Forwarded<R::Response> {
         let Self { node_ctx, request, .. } = *self;
         if R::IS_FROM_CLIENT {
@@ -215,10 +217,10 @@ impl<R: Forward> Call<'_, R> {
             Forwarded::Ok(response) => {
                 let named = R::receipt(response).map(|it| (it.shard, it.leader_node_id));
                 let (shard, leader) = named.unwrap_or_default();
-                seen.record_response(node, shard, leader);
+                seen.record_response(node, GroupId(shard), leader);
             }
             Forwarded::Failed(failure) => {
-                seen.record_response(node, failure.shard, failure.leader_node_id);
+                seen.record_response(node, GroupId(failure.shard), failure.leader_node_id);
                 node_ctx.map.observe_epoch(failure.map_epoch);
             }
             Forwarded::Lost(_) => seen.record_silence(node, Some(left)),
@@ -232,7 +234,7 @@ impl<R: Forward> Call<'_, R> {
 /// cancelled.
 struct Guess<'a> {
     node_ctx: &'a NodeContext,
-    shard: u64,
+    shard: GroupId,
     node: NodeId,
     is_right: bool,
 }
@@ -247,7 +249,7 @@ impl Drop for Guess<'_> {
 
 /// The failure of a request that reached no replica. `last` is that of the last node tried, which
 /// is kept if the node is not serving, or if a read has found its address invalid.
-fn unreached(shard: u64, last: Option<Failure>, on_loss: LostResponse) -> Failure {
+fn unreached(GroupId(shard): GroupId, last: Option<Failure>, on_loss: LostResponse) -> Failure {
     let why = match last {
         Some(last) if is_not_serving(&last) => return last,
         Some(last) if on_loss == LostResponse::Read && last.reason() == Reason::Internal => {

@@ -52,7 +52,7 @@ impl LocalProposal {
         let (Self { payload, write, ack, after }, (reply, outcome)) = (self, oneshot::channel());
         // The sender is dropped if the replica stops, or the node shuts down.
         let result =
-            outcome.map(move |it| interpret(group.0, it.unwrap_or(ProposalOutcome::Unknown)));
+            outcome.map(move |it| interpret(group, it.unwrap_or(ProposalOutcome::Unknown)));
         (Proposal { group, payload, write, ack, after, reply, cancel }, result)
     }
 }
@@ -91,12 +91,13 @@ pub fn propose_exempt(
             log_time: LogTime(log_time),
             response,
         }),
-        Acknowledged::Synced { .. } => Err(unknown(group.0, Code::Unknown, "before it committed")),
+        Acknowledged::Synced { .. } => Err(unknown(group, Code::Unknown, "before it committed")),
     })
 }
 
 /// NO_LEADER means that the command will never be applied, so that the new leader may be tried.
-fn interpret(shard: u64, outcome: ProposalOutcome) -> Result<Acknowledged, Failure> {
+fn interpret(group: GroupId, outcome: ProposalOutcome) -> Result<Acknowledged, Failure> {
+    let GroupId(shard) = group;
     let failure = |reason, message: String| Failure { shard, ..Failure::of(reason, message) };
     Err(match outcome {
         ProposalOutcome::Applied { at, log_time, answer: response, voters } => {
@@ -106,7 +107,7 @@ fn interpret(shard: u64, outcome: ProposalOutcome) -> Result<Acknowledged, Failu
             return Ok(Acknowledged::Synced { at, voters, uncommitted_for });
         }
         ProposalOutcome::Rejected(ProposalRejection::VoterUnavailable(node)) => {
-            voter_unavailable(shard, node)
+            voter_unavailable(group, node)
         }
         // Even a planned transfer loses entries, if its target is elected after it has timed out.
         ProposalOutcome::Lost
@@ -125,13 +126,13 @@ fn interpret(shard: u64, outcome: ProposalOutcome) -> Result<Acknowledged, Failu
             format!("the write to shard {shard} exceeds the maximum size of a log entry"),
         ),
         ProposalOutcome::Unknown => {
-            unknown(shard, Code::Unknown, "when this replica stopped following its entry")
+            unknown(group, Code::Unknown, "when this replica stopped following its entry")
         }
     })
 }
 
 /// The failure of a write for which the wait ended `when` its outcome was not known.
-pub(crate) fn unknown(shard: u64, code: Code, when: &str) -> Failure {
+pub(crate) fn unknown(GroupId(shard): GroupId, code: Code, when: &str) -> Failure {
     let message = format!(
         "the write was proposed to shard {shard}, and the wait for it ended {when}; it may be \
          applied"
@@ -140,7 +141,7 @@ pub(crate) fn unknown(shard: u64, code: Code, when: &str) -> Failure {
 }
 
 /// The failure of a write that needs every voter and was not proposed.
-pub(crate) fn voter_unavailable(shard: u64, NodeId(node): NodeId) -> Failure {
+pub(crate) fn voter_unavailable(GroupId(shard): GroupId, NodeId(node): NodeId) -> Failure {
     let message = format!(
         "ack level `all` needs every voter of shard {shard}, but node {node} is down, draining or \
          catching up; retry when it is back, or use `quorum` if the keyspace allows it"
@@ -156,7 +157,7 @@ mod tests {
 
     #[test]
     fn only_a_proposal_that_can_never_apply_is_a_definite_failure() {
-        let outcome = |outcome| interpret(1, outcome).err().expect("a failure").outcome();
+        let outcome = |outcome| interpret(GroupId(1), outcome).err().expect("a failure").outcome();
         assert_eq!(outcome(ProposalOutcome::Unknown), Outcome::Unknown);
         assert_eq!(outcome(ProposalOutcome::Lost), Outcome::NotApplied);
         let full = ProposalOutcome::Rejected(ProposalRejection::Full);

@@ -8,7 +8,7 @@ use quorate_multiraft::{Leadership, ReplicaHandle};
 use quorate_proto::keyspace::{DEFAULT_KEYSPACE, is_default};
 use quorate_proto::v1::{ClusterMap, Failure, KeyspaceMode, MapKeyspace, Reason};
 use quorate_proto::version::HISTORY_LEVEL;
-use quorate_raft::Index;
+use quorate_raft::{GroupId, Index};
 use quorate_state_machine::{LogTime, Watermark, wrong_mode};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -210,7 +210,7 @@ pub fn not_recording(keyspace: &str) -> Failure {
 
 /// The failure for a time before a shard's compaction `point`.
 #[must_use]
-pub fn compacted(shard: u64, wanted: LogTime, point: LogTime) -> Failure {
+pub fn compacted(GroupId(shard): GroupId, wanted: LogTime, point: LogTime) -> Failure {
     let message = format!(
         "time {wanted} is compacted: the change history of shard {shard} starts at {point}; use a \
          later time, or keep more history with --retention and --retention-bytes of `kvctl \

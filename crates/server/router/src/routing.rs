@@ -126,13 +126,13 @@ pub fn no_leader(shard: &ReplicaHandle, why: &str) -> Failure {
 
 /// The failure of a call that reached no leader, and so had no effect.
 #[must_use]
-pub fn not_led(shard: u64) -> Failure {
+pub fn not_led(GroupId(shard): GroupId) -> Failure {
     let message = format!("shard {shard} is unavailable: it has no known leader");
     Failure { shard, ..Failure::of(Reason::NoLeader, message) }
 }
 
 /// The failure for a shard whose keys have other owners by now.
-pub(crate) fn replaced(shard: u64) -> Failure {
+pub(crate) fn replaced(GroupId(shard): GroupId) -> Failure {
     let message = format!("shard {shard} is being split or merged; retry later");
     Failure { shard, ..Failure::of(Reason::WrongShard, message) }
 }
@@ -144,21 +144,23 @@ pub(crate) fn replaced(shard: u64) -> Failure {
 pub async fn wait_for_children(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: u64,
+    shard: GroupId,
 ) -> Result<(), Failure> {
     let (mut maps, leader_deadline) =
         (node_ctx.map.watch(), context.deadline.min(Instant::now() + LEADER_TIMEOUT));
     let is_gone = |map: &Map| {
-        let keyspace = map.shard(GroupId(shard)).and_then(|it| map.proto().keyspace(it.keyspace));
+        let keyspace = map.shard(shard).and_then(|it| map.proto().keyspace(it.keyspace));
         keyspace.is_none_or(MapKeyspace::is_dropping)
     };
     let has_ended = maps.wait_for(|map| map.as_deref().is_some_and(is_gone));
     if timeout_at(leader_deadline, has_ended).await.is_ok() {
         return Ok(());
     }
-    let message =
-        format!("shard {shard} is being split or merged, and its successor does not serve yet");
-    Err(retry_after(Failure { shard, ..Failure::of(Reason::NoLeader, message) }, 100))
+    let message = format!(
+        "shard {shard} is being split or merged, and its successor does not serve yet",
+        shard = shard.0
+    );
+    Err(retry_after(Failure { shard: shard.0, ..Failure::of(Reason::NoLeader, message) }, 100))
 }
 
 /// Waits until the leadership changes, the next attempt is due, or `leader_deadline` is reached.
@@ -179,9 +181,9 @@ pub async fn wait_for_change(
 }
 
 /// Waits for a newer map, or until the local replica of a shard sees its leadership change.
-pub(crate) fn route_changed(node_ctx: &NodeContext, shard: u64) -> BoxFuture<'static, ()> {
+pub(crate) fn route_changed(node_ctx: &NodeContext, shard: GroupId) -> BoxFuture<'static, ()> {
     let mut maps = node_ctx.map.watch();
-    let leadership = node_ctx.engine.shards().get(GroupId(shard)).map(|it| it.watch_leadership());
+    let leadership = node_ctx.engine.shards().get(shard).map(|it| it.watch_leadership());
     Box::pin(async move {
         let elected = async move { leadership?.changed().await.ok() };
         tokio::select! {
@@ -194,6 +196,6 @@ pub(crate) fn route_changed(node_ctx: &NodeContext, shard: u64) -> BoxFuture<'st
 /// The pause of a retry loop that [`Retry`](crate::peers::Retry) does not fit, such as a stream's.
 /// It lasts for `delay`, or until the map or the shard's leader changes. Earlier changes do not
 /// count, so the loop cannot spin.
-pub async fn wait_for_route(node_ctx: &NodeContext, shard: u64, delay: Duration) {
+pub async fn wait_for_route(node_ctx: &NodeContext, shard: GroupId, delay: Duration) {
     let _ = timeout(delay, route_changed(node_ctx, shard)).await;
 }

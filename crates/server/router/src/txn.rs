@@ -148,7 +148,7 @@ impl Commit<'_> {
                 return Err(Failure { shard: group.0, ..Failure::of(Reason::NoLeader, message) });
             }
             write.mark_blocked(context);
-            wait_for_route(node_ctx, group.0, RETRY_DELAY).await;
+            wait_for_route(node_ctx, group, RETRY_DELAY).await;
         }
     }
 

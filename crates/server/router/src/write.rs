@@ -77,7 +77,7 @@ pub(crate) async fn write(
         }
         let owner = keyspace::owner(map.proto(), keyspace.id, command.key())?;
         let cross_shard = command.check_one_shard(map.proto(), owner).err();
-        command.shard = owner.id;
+        command.shard = GroupId(owner.id);
         // A retry may span shards that were one when it was first applied. Every child has the
         // cached response, so the retry is let through.
         let is_child = || map.proto().lineage.iter().any(|line| line.child == owner.id);
@@ -123,7 +123,7 @@ pub(crate) async fn write(
                 };
             }
         }
-        Box::pin(routing::wait_for_children(node_ctx, context, owner.id)).await?;
+        Box::pin(routing::wait_for_children(node_ctx, context, GroupId(owner.id))).await?;
     }
 }
 
@@ -178,7 +178,7 @@ async fn write_to(
                         .await?;
                 }
                 node_ctx.check_quorum(owner)?;
-                node_ctx.check_disks(owner.id, command.may_use_reserve())?;
+                node_ctx.check_disks(GroupId(owner.id), command.may_use_reserve())?;
                 shard.stats.accesses.record(command.key());
                 if command.program().is_some() {
                     Box::pin(command.find_ended_leases(node_ctx, context, shard)).await?;
@@ -191,7 +191,7 @@ async fn write_to(
                     let write = waiting::WaitingWrite::new(node_ctx, context, shard);
                     Box::pin(write.propose(command, cluster_version, settings)).await?
                 } else {
-                    let payload = command.encode(shard.group.0, shard.epoch, cluster_version);
+                    let payload = command.encode(shard.group, shard.epoch, cluster_version);
                     let write = ack::LocalWrite { node_ctx, context, shard, command };
                     write.propose(payload, settings).await?
                 };
@@ -213,14 +213,16 @@ async fn write_to(
             Some((shard, LeaderLocation::LocalNotReady)) => {
                 no_leader(shard, "its leader, this node, is not accepting writes")
             }
-            _ => match peers::call(node_ctx, context, Target::Leader(owner.id), command).await {
+            _ => match peers::call(node_ctx, context, Target::Leader(GroupId(owner.id)), command)
+                .await
+            {
                 Forwarded::Ok(response) => return Ok(WriteAttempt::Remote(response)),
                 Forwarded::Failed(failure) | Forwarded::Lost(failure) => return Err(failure),
                 // No election will end this wait, so the client learns the state of the replicas.
                 Forwarded::NotSent(failure) if shard.is_none() && is_not_serving(&failure) => {
                     return Err(failure);
                 }
-                Forwarded::NotSent(failure) => unavailable(owner.id, failure),
+                Forwarded::NotSent(failure) => unavailable(GroupId(owner.id), failure),
             },
         };
         Box::pin(retry.pause(node_ctx, context, failure)).await?;
@@ -228,7 +230,7 @@ async fn write_to(
 }
 
 /// The failure of a write that could not be sent to the leader.
-fn unavailable(shard: u64, unsent: Failure) -> Failure {
+fn unavailable(GroupId(shard): GroupId, unsent: Failure) -> Failure {
     if unsent.shard == shard {
         return unsent;
     }

@@ -108,9 +108,8 @@ impl Backup for BackupService {
             let map = node_ctx.map()?;
             let bound_of = |id: u32| {
                 // A shard that has left the map since the cut may have been of any keyspace.
-                let is_own =
-                    |shard: u64| map.shard(GroupId(shard)).is_none_or(|it| it.keyspace == id);
-                let own = bounds.iter().filter(|(shard, _)| is_own(**shard));
+                let is_own = |shard: GroupId| map.shard(shard).is_none_or(|it| it.keyspace == id);
+                let own = bounds.iter().filter(|(shard, _)| is_own(GroupId(**shard)));
                 own.map(|(_, bound)| *bound).max()
             };
             let etcd = ids.iter().filter_map(|id| map.proto().keyspace(*id)).filter(|it| it.etcd);

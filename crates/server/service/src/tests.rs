@@ -561,7 +561,7 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
             vec![of(3, first), of(4, second)]
         };
         let mut asked = Node::with(9, holders(&silent, &address), |_| {});
-        let first = |node: &Node| peers::next_hop(&node.shared, 1).expect("a replica");
+        let first = |node: &Node| peers::next_hop(&node.shared, GroupId(1)).expect("a replica");
         let preferred = first(&asked);
         for (state, load) in [(quorate_proto::v1::MemberState::Down.into(), 0), (1, 90)] {
             use quorate_proto::raft::v1::GossipRecord;
@@ -607,11 +607,11 @@ fn a_node_without_a_replica_goes_round_a_node_that_does_not_answer() {
         assert_ne!(first(&asked), silent_id);
         put("b", long, None).await.expect("it is written");
         // Without that memory, a read and a write of a session go on after their share of the time.
-        asked.shared.observations.record_response(NodeId(3), 0, 0);
-        asked.shared.observations.record_response(NodeId(4), 0, 0);
+        asked.shared.observations.record_response(NodeId(3), GroupId::META, 0);
+        asked.shared.observations.record_response(NodeId(4), GroupId::META, 0);
         put("c", long, Some(1)).await.expect("it is written");
-        asked.shared.observations.record_response(NodeId(3), 0, 0);
-        asked.shared.observations.record_response(NodeId(4), 0, 0);
+        asked.shared.observations.record_response(NodeId(3), GroupId::META, 0);
+        asked.shared.observations.record_response(NodeId(4), GroupId::META, 0);
         let get = GetRequest { key: Bytes::from_static(b"c"), ..GetRequest::default() };
         assert!(asked.kv.get(Request::new(get)).await.expect("an answer").get_ref().found);
         server.abort();

@@ -15,6 +15,7 @@ use quorate_proto::raft::v1::{
     ResolveShardRequest, TxnAttempt,
 };
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_router::cut::Barrier;
 use quorate_router::led::failure;
 use quorate_state_machine::LogTime;
@@ -59,26 +60,27 @@ impl Attempt {
     }
 
     /// A failure cancels no other call, so that the next attempt knows the leaders of all shards.
-    async fn on_all<T, F>(&self, call: impl Fn(u64) -> F) -> Result<Vec<T>, Failure>
+    async fn on_all<T, F>(&self, call: impl Fn(GroupId) -> F) -> Result<Vec<T>, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {
         let shards = &self.barrier.shards;
-        let calls: Vec<_> = shards.keys().map(|it| timeout(CALL_TIMEOUT, call(*it))).collect();
+        let calls: Vec<_> =
+            shards.keys().map(|it| timeout(CALL_TIMEOUT, call(GroupId(*it)))).collect();
         let late = |shard| failure(Reason::NoLeader, shard, "did not answer in time");
         let results = join_all(calls).await.into_iter().zip(shards.keys());
-        results.map(|(result, shard)| result.map_err(|_| late(*shard))?).collect()
+        results.map(|(result, shard)| result.map_err(|_| late(GroupId(*shard)))?).collect()
     }
 
     /// Returns the stamp of the shard's Prepare.
-    async fn prepare(&self, shard: u64) -> Result<u64, Failure> {
-        let (keyspace, arrived_us) = (self.barrier.shards[&shard], self.barrier.arrived_us);
+    async fn prepare(&self, shard: GroupId) -> Result<u64, Failure> {
+        let (keyspace, arrived_us) = (self.barrier.shards[&shard.0], self.barrier.arrived_us);
         let (id, first_id) = (self.id.clone(), self.id.clone());
         let prepare = Some(Prepare {
             attempt: Some(TxnAttempt { id, first_id, keyspace, arrived_us, ..Default::default() }),
             locks: Some(LockSet { keys: Vec::new(), ranges: vec![RangeLock::default()] }),
         });
-        let request = PrepareShardRequest { shard, prepare, ..Default::default() };
+        let request = PrepareShardRequest { shard: shard.0, prepare, ..Default::default() };
         let response = match self.ctx.leads(shard) {
             true => self.ctx.prepare(request).await,
             false => peers::call(&self.ctx.node_ctx, shard, request).await?,
@@ -90,8 +92,8 @@ impl Attempt {
         }
     }
 
-    async fn release(&self, shard: u64, time: u64) -> Result<(), Failure> {
-        let request = ReleaseBarrierRequest { shard, id: self.id.clone(), time };
+    async fn release(&self, shard: GroupId, time: u64) -> Result<(), Failure> {
+        let request = ReleaseBarrierRequest { shard: shard.0, id: self.id.clone(), time };
         let response = match self.ctx.leads(shard) {
             true => self.ctx.protocol.release_barrier(request).await,
             false => peers::call(&self.ctx.node_ctx, shard, request).await?,
@@ -99,9 +101,10 @@ impl Attempt {
         response.failure.map_or(Ok(()), Err)
     }
 
-    async fn abort(&self, shard: u64) -> Result<(), Failure> {
+    async fn abort(&self, shard: GroupId) -> Result<(), Failure> {
         let resolutions = vec![Resolution { id: self.id.clone(), ..Resolution::default() }];
-        let request = ResolveShardRequest { shard, resolve: Some(Resolve { resolutions }) };
+        let request =
+            ResolveShardRequest { shard: shard.0, resolve: Some(Resolve { resolutions }) };
         let response = match self.ctx.leads(shard) {
             true => self.ctx.protocol.resolve_shard(request).await,
             false => peers::call(&self.ctx.node_ctx, shard, request).await?,

@@ -17,7 +17,7 @@ pub(crate) async fn commit(
 ) -> Result<Option<Decided>, Failure> {
     let CrossShardTxn { context, shard, keyspace, anchor, program, guards, session, after } = txn;
     let transaction = Transaction {
-        shard: shard.group.0,
+        shard: shard.group,
         keyspace,
         anchor,
         program,

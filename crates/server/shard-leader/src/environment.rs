@@ -49,15 +49,15 @@ impl DataContext {
         })
     }
 
-    pub fn leads(&self, shard: u64) -> bool {
-        let shard = self.node_ctx.engine.shards().get(GroupId(shard));
+    pub fn leads(&self, shard: GroupId) -> bool {
+        let shard = self.node_ctx.engine.shards().get(shard);
         shard.is_some_and(|shard| shard.leadership().is_leader)
     }
 
     /// Prepares a local shard, if memory and disk have room. This is the participant's last chance
     /// to refuse. Quotas cover a whole keyspace, so the store has checked them at the anchor.
     pub async fn prepare(&self, request: PrepareShardRequest) -> PrepareShardResponse {
-        let (shard, bytes) = (request.shard, request.encoded_len() as u64);
+        let (shard, bytes) = (GroupId(request.shard), request.encoded_len() as u64);
         if !self.leads(shard) {
             return self.protocol.prepare_shard(request).await;
         }
@@ -67,9 +67,9 @@ impl DataContext {
         };
         match room {
             Ok(_room) => self.protocol.prepare_shard(request).await,
-            Err(failure) => {
-                PrepareShardResponse { result: Some(Vote::Failure(Failure { shard, ..failure })) }
-            }
+            Err(failure) => PrepareShardResponse {
+                result: Some(Vote::Failure(Failure { shard: shard.0, ..failure })),
+            },
         }
     }
 }
@@ -83,7 +83,7 @@ struct NodeEnvironment {
 
 impl NodeEnvironment {
     /// Returns the context if a call to the leader of `shard` needs no RPC.
-    fn local_leader(&self, shard: u64) -> Option<Arc<DataContext>> {
+    fn local_leader(&self, shard: GroupId) -> Option<Arc<DataContext>> {
         self.ctx.upgrade().filter(|ctx| ctx.leads(shard))
     }
 }
@@ -103,7 +103,7 @@ impl Environment for NodeEnvironment {
         })
     }
 
-    fn replica(&self, shard: u64) -> Option<Arc<dyn Replica>> {
+    fn replica(&self, shard: GroupId) -> Option<Arc<dyn Replica>> {
         Some(Arc::new(LocalReplica::find(&self.node_ctx, shard)?))
     }
 
@@ -111,9 +111,9 @@ impl Environment for NodeEnvironment {
         &self,
         request: PrepareShardRequest,
     ) -> BoxFuture<'_, Result<PrepareShardResponse, Failure>> {
-        match self.local_leader(request.shard) {
+        match self.local_leader(GroupId(request.shard)) {
             Some(ctx) => Box::pin(async move { Ok(ctx.prepare(request).await) }),
-            None => Box::pin(peers::call(&self.node_ctx, request.shard, request)),
+            None => Box::pin(peers::call(&self.node_ctx, GroupId(request.shard), request)),
         }
     }
 
@@ -121,9 +121,9 @@ impl Environment for NodeEnvironment {
         &self,
         request: ResolveShardRequest,
     ) -> BoxFuture<'_, Result<ResolveShardResponse, Failure>> {
-        match self.local_leader(request.shard) {
+        match self.local_leader(GroupId(request.shard)) {
             Some(ctx) => Box::pin(async move { Ok(ctx.protocol.resolve_shard(request).await) }),
-            None => Box::pin(peers::call(&self.node_ctx, request.shard, request)),
+            None => Box::pin(peers::call(&self.node_ctx, GroupId(request.shard), request)),
         }
     }
 
@@ -131,9 +131,9 @@ impl Environment for NodeEnvironment {
         &self,
         request: GetOutcomeRequest,
     ) -> BoxFuture<'_, Result<GetOutcomeResponse, Failure>> {
-        match self.local_leader(request.shard) {
+        match self.local_leader(GroupId(request.shard)) {
             Some(ctx) => Box::pin(async move { Ok(ctx.protocol.get_outcome(request).await) }),
-            None => Box::pin(peers::call(&self.node_ctx, request.shard, request)),
+            None => Box::pin(peers::call(&self.node_ctx, GroupId(request.shard), request)),
         }
     }
 
@@ -149,8 +149,8 @@ impl Environment for NodeEnvironment {
         tokio::spawn(task);
     }
 
-    fn report(&self, shard: u64, failure: &Failure) {
-        if let Some(led) = LedShard::find(&self.node_ctx, GroupId(shard)) {
+    fn report(&self, shard: GroupId, failure: &Failure) {
+        if let Some(led) = LedShard::find(&self.node_ctx, shard) {
             led.report(Job::TxnRecovery, failure);
         }
     }

@@ -48,7 +48,7 @@ struct ExpiryPass {
 
 impl ExpiryPass {
     fn new(led: LedShard, pacer: Arc<Pacer>, metrics: Arc<DataMetrics>) -> Self {
-        let cursor = Cursor::new(led.node_ctx.waits.clone(), led.shard.group.0);
+        let cursor = Cursor::new(led.node_ctx.waits.clone(), led.shard.group);
         let oldest_due = Arc::new(AtomicU64::new(NEVER));
         Self { led, pacer, metrics, cursor, backlog: Backlog::default(), oldest_due }
     }

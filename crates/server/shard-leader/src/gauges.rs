@@ -18,7 +18,7 @@ pub(crate) fn update(node_ctx: &Arc<NodeContext>, metrics: &DataMetrics) {
     let counts = &metrics.counts;
     counts.txn_prepared.set(led.iter().map(|it| it.intents.len() as i64).sum());
     counts.txn_decisions.set(led.iter().map(|it| it.decisions.len() as i64).sum());
-    let waiters = shards.keys().map(|group| node_ctx.waits.waiters(group.0).len() as i64);
+    let waiters = shards.keys().map(|group| node_ctx.waits.waiters(*group).len() as i64);
     counts.txn_waiters.set(waiters.sum());
 
     let holders = led.iter().flat_map(|it| it.intents.iter());

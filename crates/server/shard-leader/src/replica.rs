@@ -40,8 +40,8 @@ pub(crate) struct LocalReplica {
 impl LocalReplica {
     /// Returns the replica of a shard, if its rows can be trusted. An empty replica of a child
     /// lacks the decisions of its parents, and would report their transactions as aborted.
-    pub fn find(node_ctx: &Arc<NodeContext>, shard: u64) -> Option<Self> {
-        let shard = node_ctx.engine.shards().get(GroupId(shard)).filter(|_| shard != 0)?;
+    pub fn find(node_ctx: &Arc<NodeContext>, shard: GroupId) -> Option<Self> {
+        let shard = node_ctx.engine.shards().get(shard).filter(|_| shard != GroupId::META)?;
         (shard.is_serving() && shard.watermark().index > 0)
             .then(|| Self { node_ctx: node_ctx.clone(), shard })
     }
@@ -84,7 +84,7 @@ impl Replica for LocalReplica {
     fn deadline_clock_ms(&self) -> Result<u64, Failure> {
         let cause = "does not know the clocks of a majority of its voters, which a TTL needs";
         let clocks = time::expiry_clocks(&self.node_ctx, &self.shard);
-        Ok(clocks.ok_or_else(|| failure(Reason::NoQuorum, self.shard.group.0, cause))?.ttl_from_ms)
+        Ok(clocks.ok_or_else(|| failure(Reason::NoQuorum, self.shard.group, cause))?.ttl_from_ms)
     }
 
     fn propose(

@@ -139,7 +139,7 @@ fn next_step(led: &LedShard, disks: &DiskLimits, trusts_map: bool) -> Option<Ste
         hold_exceeds_bytes: settings.retention_bytes == 0 && map.cluster_version() >= GAP_LEVEL,
         bytes: settings.history_bytes_max(),
     };
-    let room = disks.room(&led.node_ctx.members, map.proto(), led.node_ctx.node, led.shard.group.0);
+    let room = disks.room(&led.node_ctx.members, map.proto(), led.node_ctx.node, led.shard.group);
     let is_exceeded = |room: &u64| retained.bytes > *room;
     if !trusts_map {
         limits = Limits::NONE;

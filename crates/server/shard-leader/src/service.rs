@@ -16,6 +16,7 @@ use quorate_proto::v1::{
     Failure, ImportRequest, ImportResponse, ListTransactionsRequest, ListTransactionsResponse,
     Reason,
 };
+use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::cut::{self, Barrier, StrictCuts};
 use quorate_router::node_context::NodeContext;
@@ -147,7 +148,7 @@ impl Data for ShardLeaderService {
         &self,
         request: Request<GetOutcomeRequest>,
     ) -> RpcResult<GetOutcomeResponse> {
-        let (ctx, shard) = (self.ctx().map_err(status)?, request.get_ref().shard);
+        let (ctx, shard) = (self.ctx().map_err(status)?, GroupId(request.get_ref().shard));
         let response = ctx.protocol.get_outcome(request.into_inner()).await;
         // Only the leader knows the aborts of its own term, so the caller must try another node.
         if response.resolution.is_none() && !ctx.leads(shard) {

@@ -95,7 +95,7 @@ impl Sweeper {
         self.leases.examine(group, led.as_ref());
         self.separation.examine(group, led.as_ref(), &mut self.passes);
         if let Some(led) = led {
-            self.ctx.protocol.sweep(group.0);
+            self.ctx.protocol.sweep(group);
             self.retention.examine(&led, &mut self.passes);
         }
     }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{WatchEvent, WatchResponse};
+use quorate_raft::GroupId;
 use quorate_state_machine::LogTime;
 
 use crate::batch::{Batch, Summary};
@@ -31,7 +32,7 @@ const STALE_AFTER_MS: u64 = 1_000;
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct CohortKey {
     /// In the order of the cursors.
-    pub shards: Vec<u64>,
+    pub shards: Vec<GroupId>,
     pub keys: KeyRange,
     pub previous: bool,
     pub ordered: bool,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_admission::{Budget, Permit, User};
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_router::metrics::ShedReason;
 use quorate_router::outcome::retry_after;
 use quorate_util::token_bucket::TokenBucket;
@@ -46,7 +47,7 @@ pub(crate) struct Hub {
     pub cohorts: Cohorts,
     limits: WatchLimits,
     budget: Arc<RingBudget>,
-    pumps: Mutex<BTreeMap<u64, Weak<Pump>>>,
+    pumps: Mutex<BTreeMap<GroupId, Weak<Pump>>>,
     watches: Mutex<Watches>,
     watch_budget: Budget,
     /// Limits the shards of all watches together.
@@ -140,7 +141,7 @@ impl Hub {
     }
 
     /// Returns the pump of a shard, starting it if necessary.
-    pub fn pump(&self, shard: u64) -> Arc<Pump> {
+    pub fn pump(&self, shard: GroupId) -> Arc<Pump> {
         let mut pumps = self.pumps.lock();
         pumps.get(&shard).and_then(Weak::upgrade).unwrap_or_else(|| {
             let feed = Feed::new(self.budget.clone());

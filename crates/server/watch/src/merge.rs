@@ -9,6 +9,7 @@ use std::mem::take;
 
 use bytes::Bytes;
 use quorate_proto::v1::{Failure, WatchEvent};
+use quorate_raft::GroupId;
 
 use crate::keys::Span;
 use crate::page::{Event, PAGE_BYTES_MAX, PAGE_BYTES_MIN, Page, Position};
@@ -19,7 +20,7 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// A watch's place in one shard.
 pub(crate) struct Cursor {
-    pub shard: u64,
+    pub shard: GroupId,
     /// Where the next page starts.
     pub read: Position,
     /// Everything before this has been sent.
@@ -39,7 +40,7 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    fn new(shard: u64, span: Span, parts: Vec<(Span, Position)>, after: u64) -> Self {
+    fn new(shard: GroupId, span: Span, parts: Vec<(Span, Position)>, after: u64) -> Self {
         let least = parts.iter().map(|(_, position)| position).min();
         let read = least.cloned().unwrap_or_else(|| Position::after(after));
         let greatest = parts.iter().map(|(_, position)| position).max().unwrap_or(&read);
@@ -109,7 +110,7 @@ impl Merge {
 
     /// Replaces the shards, each given with its watched keys. Fails if the spans of the token
     /// overlap so much that they exceed [`PARTS_MAX`].
-    pub fn set_shards(&mut self, shards: Vec<(u64, Span)>) -> Result<(), Failure> {
+    pub fn set_shards(&mut self, shards: Vec<(GroupId, Span)>) -> Result<(), Failure> {
         let mut gone: BTreeMap<_, _> = self.cursors.drain(..).map(|it| (it.shard, it)).collect();
         let kept: Vec<_> = shards.iter().map(|(shard, _)| gone.remove(shard)).collect();
         let mut free = take(&mut self.bookmark.parts);

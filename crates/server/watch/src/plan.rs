@@ -7,6 +7,7 @@ use quorate_proto::duration::non_negative;
 use quorate_proto::limits::{KEY_BYTES_MAX, PROGRESS_INTERVAL_MIN};
 use quorate_proto::span::{KeyRange, is_before};
 use quorate_proto::v1::{ClusterMap, Failure, Partitioner, Reason, WatchRequest};
+use quorate_raft::GroupId;
 use quorate_router::cut;
 use quorate_router::validate::{check_key, invalid};
 
@@ -27,7 +28,7 @@ pub(crate) struct Plan {
 /// What a map says about a watch.
 pub(crate) struct Layout {
     /// The shards, each with its watched keys.
-    pub shards: Vec<(u64, Span)>,
+    pub shards: Vec<(GroupId, Span)>,
     pub retention: Duration,
     /// Whether the shards alone bound the progress. In a list keyspace, one can be added.
     pub is_complete: bool,
@@ -54,7 +55,7 @@ impl Plan {
     }
 
     /// Identifies the watches that see the same events in these shards.
-    pub fn cohort_key(&self, shards: &[(u64, Span)]) -> CohortKey {
+    pub fn cohort_key(&self, shards: &[(GroupId, Span)]) -> CohortKey {
         let Self { previous, ordered, until, .. } = *self;
         let shards = shards.iter().map(|(id, _)| *id).collect();
         CohortKey { shards, keys: self.span.keys.clone(), previous, ordered, until }
@@ -69,7 +70,7 @@ impl Plan {
         let retention = cut::retention_of(keyspace)?;
         let shards = map.shards_in(self.keyspace).iter();
         let shards: Vec<_> = shards
-            .filter_map(|shard| Some((shard.id, Span::of_shard(shard).intersection(&self.span)?)))
+            .filter_map(|it| Some((GroupId(it.id), Span::of_shard(it).intersection(&self.span)?)))
             .collect();
         let is_complete = shards.first().is_some_and(|(_, span)| {
             keyspace.partitioner() != Partitioner::List || span.keys == self.span.keys

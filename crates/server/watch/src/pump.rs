@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::ReadChangesRequest;
 use quorate_proto::v1::Reason;
+use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::cut;
 use quorate_router::routing::wait_for_route;
@@ -30,7 +31,7 @@ pub(crate) struct Pump {
 }
 
 impl Pump {
-    pub fn spawn(source: Arc<Source>, shard: u64, feed: Arc<Feed>) -> Self {
+    pub fn spawn(source: Arc<Source>, shard: GroupId, feed: Arc<Feed>) -> Self {
         let shared = feed.clone();
         let task = tokio::spawn(async move {
             tokio::join!(fill(&source, shard, &shared), close_times(&source, shard, &shared));
@@ -39,9 +40,9 @@ impl Pump {
     }
 }
 
-async fn fill(source: &Source, shard: u64, feed: &Feed) {
+async fn fill(source: &Source, shard: GroupId, feed: &Feed) {
     let bytes_max = PAGE_BYTES_MAX as u32;
-    let mut request = ReadChangesRequest { shard, bytes_max, ..Default::default() };
+    let mut request = ReadChangesRequest { shard: shard.0, bytes_max, ..Default::default() };
     let (mut head, mut failing_since): (Option<Position>, Option<Instant>) = (None, None);
     // The time without demand since the feed last had everything.
     let mut paused = Duration::ZERO;
@@ -81,7 +82,7 @@ async fn fill(source: &Source, shard: u64, feed: &Feed) {
     }
 }
 
-async fn close_times(source: &Source, shard: u64, feed: &Feed) {
+async fn close_times(source: &Source, shard: GroupId, feed: &Feed) {
     let mut closed = 0;
     loop {
         let time = feed.take_close_request().await;

@@ -57,12 +57,12 @@ impl LocalReplicas {
                 }
             }
             if watermark.sealed {
-                return Err(unavailable(request.shard, "is sealed"));
+                return Err(unavailable(shard.group, "is sealed"));
             }
             let next_entry = shard.applied_index.wait(Index(watermark.index + 1));
             if Instant::now() >= deadline || timeout_at(deadline, next_entry).await.is_err() {
                 let from = from.filter(|_| watermark.history.recording);
-                return from.map(Page::empty).ok_or_else(|| not_recording(request.shard));
+                return from.map(Page::empty).ok_or_else(|| not_recording(shard.group));
             }
         }
     }
@@ -74,11 +74,12 @@ impl LocalReplicas {
     ) -> Result<Arc<ReplicaHandle>, Failure> {
         let shard = self.node_ctx.engine.shards().get(GroupId(id));
         let shard = shard.filter(|it| it.is_serving() && !it.leadership().is_outside_group());
-        let shard = shard.ok_or_else(|| unavailable(id, "has no serving replica on this node"))?;
+        let shard =
+            shard.ok_or_else(|| unavailable(GroupId(id), "has no serving replica on this node"))?;
         if is_current(&self.node_ctx, &shard, deadline).await {
             return Ok(shard);
         }
-        Err(unavailable(id, "has a stale replica on this node"))
+        Err(unavailable(GroupId(id), "has a stale replica on this node"))
     }
 
     async fn read_rows(
@@ -96,8 +97,8 @@ impl LocalReplicas {
         let read = move || read_page(&replica, &keys, from, resolved, bytes_max);
         let context = RequestContext { principal: user, ..RequestContext::internal() };
         from_disk(&context, threads, read).await?.map_err(|error| match error {
-            HistoryError::NotRecording => not_recording(request.shard),
-            HistoryError::Compacted { point } => cut::compacted(request.shard, wanted, point),
+            HistoryError::NotRecording => not_recording(shard.group),
+            HistoryError::Compacted { point } => cut::compacted(shard.group, wanted, point),
             HistoryError::Failed(ApplyError::Storage(error)) => {
                 storage_failure(&self.node_ctx, shard, &error)
             }
@@ -171,11 +172,11 @@ fn event(change: ChangeEvent) -> WatchEvent {
 }
 
 /// Only the map can end a watch with NOT_RECORDING, because a shard follows it with a delay.
-fn not_recording(shard: u64) -> Failure {
+fn not_recording(shard: GroupId) -> Failure {
     unavailable(shard, "is not recording changes yet")
 }
 
-pub(crate) fn unavailable(shard: u64, problem: &str) -> Failure {
+pub(crate) fn unavailable(GroupId(shard): GroupId, problem: &str) -> Failure {
     Failure { shard, ..Failure::of(Reason::NoLeader, format!("shard {shard} {problem}")) }
 }
 

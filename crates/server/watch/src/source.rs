@@ -50,8 +50,8 @@ impl Source {
 
     /// Tries each replica once. Any failure but COMPACTED is temporary.
     pub async fn read(&self, request: &ReadChangesRequest, user: User) -> Result<Page, Failure> {
-        let (map, shard, this) = (self.node_ctx.map()?, request.shard, self.node_ctx.node);
-        let owner = map.shard(GroupId(shard)).ok_or_else(|| unavailable(shard, "is gone"))?;
+        let (map, shard, this) = (self.node_ctx.map()?, GroupId(request.shard), self.node_ctx.node);
+        let owner = map.shard(shard).ok_or_else(|| unavailable(shard, "is gone"))?;
         let seen = &self.node_ctx.observations;
         let order: &[bool] = match seen.setback(shard, this, Setback::Failed) {
             _ if owner.replicas.iter().all(|replica| replica.node_id != this.0) => &[false],
@@ -84,7 +84,8 @@ impl Source {
         let ReadChangesResponse { mut events, next, .. } = response.into_result()?;
         self.metrics.watch_remote_pages.inc();
         events.iter_mut().for_each(detach);
-        let next = next.ok_or_else(|| unavailable(owner.id, "has sent a page without an end"))?;
+        let next =
+            next.ok_or_else(|| unavailable(GroupId(owner.id), "has sent a page without an end"))?;
         Ok(Page { events, next: next.into() })
     }
 }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use quorate_proto::hash::even_range;
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{ScanRow, WatchEvent};
+use quorate_raft::GroupId;
 
 use crate::cohort::CohortKey;
 use crate::keys::Span;
@@ -44,6 +45,7 @@ fn codec(keys: &KeyRange) -> TokenCodec {
 }
 
 fn cohort_key(shards: Vec<u64>, ordered: bool) -> CohortKey {
+    let shards = shards.into_iter().map(GroupId).collect();
     CohortKey { shards, keys: KeyRange::default(), previous: false, ordered, until: u64::MAX }
 }
 
@@ -51,6 +53,7 @@ fn cohort_key(shards: Vec<u64>, ordered: bool) -> CohortKey {
 fn merge_of(shards: u64, after: u64, ordered: bool) -> Merge {
     let span = |(first, last)| Span { keys: KeyRange::default(), first, last };
     let mut merge = Merge::new(Bookmark::after(after), ordered, u64::MAX);
-    merge.set_shards((0..shards).map(|i| (i, span(even_range(i, shards)))).collect()).unwrap();
+    let spans = (0..shards).map(|i| (GroupId(i), span(even_range(i, shards))));
+    merge.set_shards(spans.collect()).unwrap();
     merge
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use quorate_proto::raft::v1::ReadChangesRequest;
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason, TxnRange, WatchRequest};
+use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::demands::DemandGuard;
 use quorate_router::outcome::retry_after;
@@ -46,7 +47,7 @@ const DEGRADED_MAX: Duration = Duration::from_secs(30);
 
 /// Where a cursor gets its pages.
 struct Input {
-    shard: u64,
+    shard: GroupId,
     subscription: Subscription,
     /// The awaited time of the last read.
     awaited: u64,
@@ -64,7 +65,7 @@ impl Input {
 
 enum Job {
     Fetched {
-        shard: u64,
+        shard: GroupId,
         page: Result<Page, Box<Failure>>,
     },
     /// The node's map has all shards that existed at this time; 0 if the sync failed.
@@ -259,7 +260,7 @@ impl Watch {
         Ok(())
     }
 
-    fn subscribe(&self, shard: u64) -> Input {
+    fn subscribe(&self, shard: GroupId) -> Input {
         let (pump, wake) = (self.hub.pump(shard), self.registration.wake.clone());
         let subscription = pump.feed.subscribe(self.plan.span.keys.clone(), wake);
         Input {
@@ -320,7 +321,8 @@ impl Watch {
         let (source, shard) = (self.hub.source.clone(), self.inputs[i].shard);
         let KeyRange { start, end } = self.plan.span.keys.clone();
         let (from, bytes_max) = (Some(from.into()), self.merge.page_bytes(self.window) as u32);
-        let request = ReadChangesRequest { shard, from, start, end, bytes_max, catch_up: true };
+        let request =
+            ReadChangesRequest { shard: shard.0, from, start, end, bytes_max, catch_up: true };
         let user = self.registration.user;
         self.jobs.spawn(async move {
             let page = source.read(&request, user).await.map_err(Box::new);
@@ -388,9 +390,10 @@ impl Watch {
         }
         let message = format!(
             "this node reaches no current replica of shard {shard}; resume the watch at another \
-             node"
+             node",
+            shard = shard.0
         );
-        Err(retry_after(Failure { shard, ..Failure::of(Reason::NoLeader, message) }, 100))
+        Err(retry_after(Failure { shard: shard.0, ..Failure::of(Reason::NoLeader, message) }, 100))
     }
 
     pub fn respond(&mut self, batch: Batch) -> SharedResponse {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_auth::{RequiredPermission, RequiredPermissions};
 use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::*;
-use quorate_raft::{Entry, EntryKind, Index, Term};
+use quorate_raft::{Entry, EntryKind, GroupId, Index, Term};
 use quorate_router::scan::{PageToken, TokenOrigin};
 use quorate_router::validate::RequestRules;
 use quorate_router::write::{Destination, ValidatedWrite};
@@ -30,7 +30,7 @@ pub fn request(mut data: &[u8]) {
         };
         let Some(mut draft) = draft else { continue };
         index = index.next();
-        let payload = draft.encode(1, 1, quorate_proto::version::FEATURE_LEVEL);
+        let payload = draft.encode(GroupId(1), 1, quorate_proto::version::FEATURE_LEVEL);
         // A session whose id is all ones is born at this time.
         let stamp = u64::from_be_bytes([1; 8]);
         let entry = Entry { term: Term(1), index, kind: EntryKind::Command, stamp, payload };

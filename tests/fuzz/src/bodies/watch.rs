@@ -5,6 +5,7 @@ use std::iter;
 
 use quorate_proto::span::{KeyRange, is_before};
 use quorate_proto::v1::Reason;
+use quorate_raft::GroupId;
 
 use super::watch::keys::Span;
 use super::watch::merge::Merge;
@@ -41,7 +42,8 @@ pub fn resume_token(data: &[u8]) {
         return;
     }
     let half = |first, last| Span { keys: keys.clone(), first, last };
-    let shards = vec![(1, half(0, u64::MAX / 2)), (2, half(u64::MAX / 2 + 1, u64::MAX))];
+    let shards =
+        vec![(GroupId(1), half(0, u64::MAX / 2)), (GroupId(2), half(u64::MAX / 2 + 1, u64::MAX))];
     let mut merge = Merge::new(bookmark.clone(), false, u64::MAX);
     merge.set_shards(shards).expect("the parts are within the limit");
     let resumed = codec.decode(&merge.token(&codec)).expect("a token of a watch");

@@ -2,6 +2,7 @@
 
 use quorate_proto::raft::v1::ProgramRefusal;
 use quorate_proto::v1::{Failure, Outcome, Reason};
+use quorate_raft::GroupId;
 
 use super::request::Committed;
 use crate::event::AbortCause;
@@ -34,14 +35,14 @@ impl Abort {
         Self { cause: AbortCause::Refused, next: Next::Refuse(refusal) }
     }
 
-    pub fn contended(shard: u64) -> Self {
+    pub fn contended(shard: GroupId) -> Self {
         Self::retry(AbortCause::Conflict, contended(shard))
     }
 
     /// The deadline passed while `shard` had not answered. That is put down to locked keys, unless
     /// the previous attempt failed there for another reason.
-    pub fn timed_out(shard: u64, previous: Option<&Failure>) -> Self {
-        match previous.filter(|it| it.shard == shard && it.reason() != Reason::Contended) {
+    pub fn timed_out(shard: GroupId, previous: Option<&Failure>) -> Self {
+        match previous.filter(|it| it.shard == shard.0 && it.reason() != Reason::Contended) {
             Some(failure) => Self::retry(AbortCause::Unavailable, failure.clone()),
             None => Self::contended(shard),
         }
@@ -49,7 +50,7 @@ impl Abort {
 
     /// Classifies the failure of a step in `shard`. Even if the step's own outcome is unknown, the
     /// transaction is not applied.
-    pub fn failed(shard: u64, failure: Failure) -> Self {
+    pub fn failed(GroupId(shard): GroupId, failure: Failure) -> Self {
         let failure = Failure { shard, outcome: Outcome::NotApplied.into(), ..failure };
         let cause = match failure.reason() {
             Reason::TimeAhead => return Self::answer(AbortCause::TimeAhead, Err(failure)),
@@ -75,7 +76,7 @@ impl Abort {
     }
 }
 
-pub(super) fn contended(shard: u64) -> Failure {
+pub(super) fn contended(GroupId(shard): GroupId) -> Failure {
     let message = format!(
         "the transaction did not get its keys in shard {shard} before the deadline; retry, or see \
          `kvctl txns` for what holds them"
@@ -83,7 +84,7 @@ pub(super) fn contended(shard: u64) -> Failure {
     Failure { shard, ..Failure::of(Reason::Contended, message) }
 }
 
-pub(super) fn unknown(shard: u64, why: &str) -> Failure {
+pub(super) fn unknown(GroupId(shard): GroupId, why: &str) -> Failure {
     let message = format!("{why} before shard {shard} decided the transaction; it may be applied");
     Failure { shard, ..Failure::of(Reason::OutcomeUnknown, message) }
 }

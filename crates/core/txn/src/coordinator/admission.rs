@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_proto::raft::v1::LockSet;
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use tokio::time::{Instant, timeout};
 
 use super::abort::contended;
@@ -46,12 +47,12 @@ pub(super) async fn wait_for_turn<G>(
     Ok(turn)
 }
 
-fn overloaded(shard: u64, queue: &QueueTooLong) -> Failure {
+fn overloaded(shard: GroupId, queue: &QueueTooLong) -> Failure {
     let QueueTooLong { ahead, expected, allowed } = queue;
     let message = format!(
         "{ahead} transactions are queued for the same keys, which takes about {expected:.1?}, and \
          this one may wait {allowed:.1?}; retry later, or send fewer at once"
     );
     let retry_after = RETRY_AFTER.try_into().ok();
-    Failure { shard, retry_after, ..Failure::of(Reason::Overloaded, message) }
+    Failure { shard: shard.0, retry_after, ..Failure::of(Reason::Overloaded, message) }
 }

@@ -12,6 +12,7 @@ use quorate_proto::raft::v1::{
     Command, Decide, LockSet, ProgramOutcome, ProgramRefusal, RefusalCause, Tick, TxnAttempt,
 };
 use quorate_proto::v1::{Failure, Outcome, ProgramResult, Reason};
+use quorate_raft::GroupId;
 use quorate_state_machine::program::{
     CommitStamp, Evaluation, collect_rows, digest, evaluate_guarded,
 };
@@ -56,7 +57,7 @@ impl<'a> Attempt<'a> {
             id: id.clone(),
             keyspace: txn.keyspace,
             anchor: txn.anchor.clone(),
-            coordinator_shard: txn.shard,
+            coordinator_shard: txn.shard.0,
             coordinator_term: term,
             arrived_us: request.arrived_us,
             first_id: request.first_id.get_or_insert_with(|| id.clone()).clone(),
@@ -88,7 +89,7 @@ impl<'a> Attempt<'a> {
 
     async fn commit(&mut self, previous: Option<&Failure>) -> Result<Answer, Abort> {
         let (shard, deadline) = (self.request.txn.shard, self.request.prepare_deadline);
-        let obstacle = previous.map(|failure| failure.shard);
+        let obstacle = previous.map(|failure| GroupId(failure.shard));
         let not_after = match timeout_at(deadline, self.prepare(obstacle)).await {
             Ok(prepared) => prepared?,
             Err(_) => {
@@ -104,15 +105,16 @@ impl<'a> Attempt<'a> {
     }
 
     /// Takes all intents, and returns the latest commit time that the participants accept.
-    async fn prepare(&mut self, obstacle: Option<u64>) -> Result<LogTime, Abort> {
+    async fn prepare(&mut self, obstacle: Option<GroupId>) -> Result<LogTime, Abort> {
         let Transaction { shard, keyspace, .. } = self.request.txn;
         let failed = |failure| Abort::failed(shard, failure);
         let (map, locks, started) = (self.node.env.map(), &self.request.locks, Instant::now());
         let parts = routing::participants(&map, keyspace, locks).map_err(failed)?;
         self.prepares.run(parts, obstacle, self.request).await?;
         if routing::may_omit_shards(&map, keyspace, locks) {
-            let map =
-                timed(0, self.node.env.current_map()).await.map_err(|it| Abort::failed(0, it))?;
+            let map = timed(GroupId::META, self.node.env.current_map())
+                .await
+                .map_err(|it| Abort::failed(GroupId::META, it))?;
             let parts = routing::participants(&map, keyspace, locks).map_err(failed)?;
             if let Some(new) = parts.into_keys().find(|&shard| !self.prepares.was_asked(shard)) {
                 return Err(Abort::failed(new, shard_failure(Reason::WrongShard, new, "is new")));
@@ -233,7 +235,7 @@ impl<'a> Attempt<'a> {
         applied: Applied,
         mut result: Option<ProgramResult>,
     ) -> Result<Committed, Abort> {
-        let shard = self.identity.coordinator_shard;
+        let shard = GroupId(self.identity.coordinator_shard);
         let Applied { index, term, mut response, .. } = applied;
         let (cause, prepared) = match &mut response {
             CommandResponse::Transaction(first) if first.replayed => {
@@ -267,7 +269,7 @@ impl<'a> Attempt<'a> {
 /// Waits until a Decide of unknown outcome is applied or never can be, or until the replica is gone
 /// and so answers no questions about it.
 async fn settle(node: &Node, replica: &dyn Replica, attempt: &TxnAttempt) {
-    let (shard, term) = (attempt.coordinator_shard, attempt.coordinator_term);
+    let (shard, term) = (GroupId(attempt.coordinator_shard), attempt.coordinator_term);
     while replica.watermark().term <= term {
         if replica.leader_term() == Some(term) {
             // The term may last forever, but any later entry settles the Decide too.

@@ -13,6 +13,7 @@ use quorate_proto::raft::v1::{
     LockSet, Prepare, PrepareShardRequest, Prepared, ProgramRefusal, RefusalCause, TxnAttempt,
 };
 use quorate_proto::v1::{Reason, ScanRow, SessionTokenPart};
+use quorate_raft::GroupId;
 use quorate_state_machine::LogTime;
 use tokio::time::{Instant, timeout_at};
 
@@ -37,9 +38,9 @@ pub(super) struct Prepares<'a> {
     attempt: TxnAttempt,
     after: LogTime,
     stores_values: bool,
-    calls: FuturesUnordered<BoxFuture<'static, (u64, Vote)>>,
+    calls: FuturesUnordered<BoxFuture<'static, (GroupId, Vote)>>,
     /// The shards that may hold intents.
-    asked: BTreeSet<u64>,
+    asked: BTreeSet<GroupId>,
     row_bytes: usize,
     pub rows: Vec<ScanRow>,
     pub indexes: Vec<SessionTokenPart>,
@@ -70,8 +71,8 @@ impl<'a> Prepares<'a> {
     /// first and alone, so that the attempt can wait there without blocking anyone elsewhere.
     pub async fn run(
         &mut self,
-        mut parts: BTreeMap<u64, LockSet>,
-        obstacle: Option<u64>,
+        mut parts: BTreeMap<GroupId, LockSet>,
+        obstacle: Option<GroupId>,
         request: &Request,
     ) -> Result<(), Abort> {
         let has_ranges = parts.values().any(|locks| !locks.ranges.is_empty());
@@ -96,7 +97,7 @@ impl<'a> Prepares<'a> {
     /// other keys go ahead meanwhile.
     async fn pass_obstacle(
         &mut self,
-        shard: u64,
+        shard: GroupId,
         locks: LockSet,
         request: &Request,
     ) -> Result<(), Abort> {
@@ -113,10 +114,10 @@ impl<'a> Prepares<'a> {
         Ok(())
     }
 
-    fn send(&mut self, shard: u64, locks: LockSet, holds_nothing: bool) {
+    fn send(&mut self, shard: GroupId, locks: LockSet, holds_nothing: bool) {
         let prepare = Some(Prepare { attempt: Some(self.attempt.clone()), locks: Some(locks) });
         let request = PrepareShardRequest {
-            shard,
+            shard: shard.0,
             prepare,
             after: self.after.0,
             holds_nothing,
@@ -149,7 +150,7 @@ impl<'a> Prepares<'a> {
         Ok(())
     }
 
-    fn record(&mut self, shard: u64, prepared: Prepared) -> Result<(), Abort> {
+    fn record(&mut self, shard: GroupId, prepared: Prepared) -> Result<(), Abort> {
         self.node.env.observe(Event::ShardPrepared);
         let Prepared { index, log_time, ceiling, rows } = prepared;
         self.row_bytes += rows.iter().map(|row| row.key.len() + row.value.len()).sum::<usize>();
@@ -163,19 +164,19 @@ impl<'a> Prepares<'a> {
             return Err(Abort::refuse(ProgramRefusal::of(RefusalCause::RowsVisited, TXN_ROWS_MAX)));
         }
         self.rows.extend(rows);
-        self.indexes.push(SessionTokenPart { shard, index });
+        self.indexes.push(SessionTokenPart { shard: shard.0, index });
         self.latest = self.latest.max(LogTime(log_time));
         self.least_ceiling = self.least_ceiling.min(LogTime(ceiling));
         Ok(())
     }
 
-    pub fn was_asked(&self, shard: u64) -> bool {
+    pub fn was_asked(&self, shard: GroupId) -> bool {
         self.asked.contains(&shard)
     }
 
     /// Returns a shard that was asked and has not prepared.
-    pub fn unanswered(&self) -> Option<u64> {
-        self.asked.iter().copied().find(|&shard| self.indexes.iter().all(|it| it.shard != shard))
+    pub fn unanswered(&self) -> Option<GroupId> {
+        self.asked.iter().copied().find(|&shard| self.indexes.iter().all(|it| it.shard != shard.0))
     }
 
     /// Releases the intents of an attempt that can no longer commit.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::raft::v1::{CommandSession, LockSet};
 use quorate_proto::v1::{Failure, Program, SessionTokenPart};
+use quorate_raft::GroupId;
 use quorate_state_machine::command::PrincipalTag;
 use quorate_state_machine::program::Guards;
 use quorate_state_machine::{CommandResponse, LogTime};
@@ -21,7 +22,7 @@ const DECIDE_RESERVE_MAX: Duration = Duration::from_millis(100);
 #[derive(Clone, Debug)]
 pub struct Transaction {
     /// The shard that owns `anchor`.
-    pub shard: u64,
+    pub shard: GroupId,
     /// The keyspace id.
     pub keyspace: u32,
     /// The key whose shard stores the decision and the cached response.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::raft::v1::{CommandOperation, CommandSession};
 use quorate_proto::v1::{Failure, Outcome, Program, Reason};
+use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, SessionId, TxnResponse, command};
 use quorate_txn::{Replica, Transaction};
 use tokio::time::{Instant, sleep, timeout};
@@ -74,7 +75,7 @@ impl Client {
         let anchor = operation.program.anchor();
         let (shard, node) = self.route(&anchor);
         let txn = Transaction {
-            shard,
+            shard: GroupId(shard),
             keyspace: 0,
             anchor,
             program: operation.program.clone(),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_proto::span::ShardSpan;
+use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, Rejection, command};
 use quorate_txn::{Environment, Protocol, WaitQueues};
 use rand::Rng;
@@ -80,7 +81,8 @@ pub fn is_clean(state: &State) -> bool {
     state.live_shards().all(|shard| {
         let watermark = &shard.committed().watermark;
         shard.tail.is_empty() && watermark.intents.is_empty() && watermark.decisions.is_empty()
-    }) && processes.all(|it| state.shards.keys().all(|shard| it.waits.waiters(*shard).is_empty()))
+    }) && processes
+        .all(|it| state.shards.keys().all(|shard| it.waits.waiters(GroupId(*shard)).is_empty()))
 }
 
 fn finish(state: &mut State) -> Report {
@@ -152,7 +154,7 @@ fn advance(world: &World, shard: u64, node: usize, count: usize) {
     let mut state = world.state();
     if state.nodes[node].process.is_some() && state.shard(shard).advance(node, count) {
         drop(state);
-        Host::new(world, node).protocol().sweep(shard);
+        Host::new(world, node).protocol().sweep(GroupId(shard));
     }
 }
 

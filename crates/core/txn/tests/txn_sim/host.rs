@@ -10,6 +10,7 @@ use quorate_proto::raft::v1::{
     PrepareShardResponse, ProgramRefusal, ResolveShardRequest, ResolveShardResponse,
 };
 use quorate_proto::v1::{Failure, Reason, ScanRow};
+use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, Map, Ownership, Watermark, command, program};
 use quorate_txn::{Applied, Environment, Event, Protocol, Replica, WaitQueues};
 use rand::Rng;
@@ -140,7 +141,7 @@ impl Environment for Host {
         ready(Ok(state.map.clone())).boxed()
     }
 
-    fn replica(&self, shard: u64) -> Option<Arc<dyn Replica>> {
+    fn replica(&self, GroupId(shard): GroupId) -> Option<Arc<dyn Replica>> {
         self.is_alive().then(|| Arc::new(self.local(shard)) as _)
     }
 

@@ -8,6 +8,7 @@ use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{Prepare, PrepareShardRequest};
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{Failure, MapKeyspace, Outcome, Partitioner, Reason, TxnRange};
+use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, Map};
 use quorate_txn::{Event, WaitKind, key_locks};
 use tokio::task::yield_now;
@@ -118,13 +119,14 @@ fn a_node_limits_its_concurrent_range_prepares() {
 fn a_blocked_transaction_waits_without_spinning_or_holding_keys() {
     let report = run(async |world| {
         let waits = Host::new(world, 1).waits();
-        let _older = waits.enter(2, WaitKind::Expiry, key_locks([(key(3), true)]));
+        let _older = waits.enter(GroupId(2), WaitKind::Expiry, key_locks([(key(3), true)]));
         let mut client = Client::new(world);
         // The failure must arrive well before the deadline.
         (client.timeout, client.patience) = (ms(800), ms(750));
         let observer = async {
             sleep(ms(400)).await;
-            let kinds: Vec<_> = waits.waiters(2).iter().map(|waiter| waiter.kind).collect();
+            let kinds: Vec<_> =
+                waits.waiters(GroupId(2)).iter().map(|waiter| waiter.kind).collect();
             assert_eq!(kinds, [WaitKind::Expiry, WaitKind::Transaction]);
             assert!(!is_locked(&world.state(), 1));
         };
@@ -138,7 +140,7 @@ fn a_blocked_transaction_waits_without_spinning_or_holding_keys() {
 fn transactions_that_queue_for_a_blocked_key_leave_their_other_keys_free() {
     run(async |world| {
         let waits = Host::new(world, 1).waits();
-        let _older = waits.enter(2, WaitKind::Expiry, key_locks([(key(3), true)]));
+        let _older = waits.enter(GroupId(2), WaitKind::Expiry, key_locks([(key(3), true)]));
         let blocked = (0..3).map(|_| async {
             not_applied(Client::new(world).commit(transfer(0, 3)).await, Reason::Contended);
         });
@@ -147,7 +149,7 @@ fn transactions_that_queue_for_a_blocked_key_leave_their_other_keys_free() {
             let mut client = Client::new(world);
             client.timeout = ms(250);
             client.commit(transfer(0, 6)).await.unwrap();
-            assert_eq!(Host::new(world, 0).waits().waiters(1).len(), 2);
+            assert_eq!(Host::new(world, 0).waits().waiters(GroupId(1)).len(), 2);
         };
         join(join_all(blocked), Box::pin(other)).await;
     });

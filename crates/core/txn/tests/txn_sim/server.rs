@@ -8,6 +8,7 @@ use quorate_proto::raft::v1::{
     ReleaseBarrierRequest, Tick, TxnAttempt,
 };
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, Record, Rejection, command};
 use quorate_txn::{Environment, Event, Replica, Transaction, WaitKind, cut_priority_us, key_locks};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -21,7 +22,7 @@ pub async fn execute(
     txn: Transaction,
     plain: Option<CommandOperation>,
 ) -> Result<CommandResponse, Failure> {
-    let (replica, locks) = (host.local(txn.shard), txn.program.lock_set());
+    let (replica, locks) = (host.local(txn.shard.0), txn.program.lock_set());
     if !command::fits_in(&locks, &replica.ownership().span) {
         return Ok(host.protocol().commit(txn, || ()).await?.response);
     }
@@ -37,7 +38,7 @@ pub async fn execute(
         host.observe(Event::AfterIgnored);
         after = LogTime(0);
     }
-    write(&host, shard, command, locks, after, deadline).await
+    write(&host, shard.0, command, locks, after, deadline).await
 }
 
 /// Proposes before it looks for intents, so that apply has to find the conflicts.
@@ -57,7 +58,9 @@ async fn write(
             return Ok(response);
         }
         host.world.state().count("waiting write");
-        ticket.get_or_insert_with(|| host.waits().enter(shard, WaitKind::Write, locks.clone()));
+        ticket.get_or_insert_with(|| {
+            host.waits().enter(GroupId(shard), WaitKind::Write, locks.clone())
+        });
         let unlocked = replica.until(|it| it.command_conflict(&command).is_none());
         timeout_at(deadline, unlocked)
             .await
@@ -76,7 +79,8 @@ pub async fn read(
     replica.until(|it| it.index >= index).await?;
     if let Some(conflict) = replica.watermark().read_conflict(&key) {
         host.world.state().count("waiting read");
-        let _ticket = host.waits().enter(shard, WaitKind::Read, key_locks([(key.clone(), false)]));
+        let _ticket =
+            host.waits().enter(GroupId(shard), WaitKind::Read, key_locks([(key.clone(), false)]));
         replica.until(|it| !it.intents.contains(&conflict.holder.attempt.id)).await?;
     }
     Ok(replica.rows().get(&key).cloned())

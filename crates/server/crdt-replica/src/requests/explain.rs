@@ -70,7 +70,7 @@ async fn ask_leader(
     request: &ExplainRequest,
     own: ExplainResponse,
 ) -> ExplainResponse {
-    let Some(node) = next_hop(node_ctx, context, own.shard) else { return own };
+    let Some(node) = next_hop(node_ctx, context, GroupId(own.shard)) else { return own };
     let deadline = Instant::now() + WRITER_TIMEOUT.min(context.remaining() / 2);
     match timeout_at(deadline, peers::call(node_ctx, context, peers::Target::Node(node), request))
         .await
@@ -89,7 +89,7 @@ async fn ask_leader(
 }
 
 /// Returns the connected node to which this one would forward a write.
-fn next_hop(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> Option<NodeId> {
+fn next_hop(node_ctx: &NodeContext, context: &RequestContext, shard: GroupId) -> Option<NodeId> {
     let node = match leader_at_voter(node_ctx, shard) {
         _ if context.caller.is_some() => peers::next_hop(node_ctx, shard)?,
         Some(LeaderLocation::Remote(leader)) => leader,
@@ -99,14 +99,18 @@ fn next_hop(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> Opt
 }
 
 /// Whether a client's read or write of a plain key would reach the leader by way of another voter.
-fn is_forwarded_round_a_cut(node_ctx: &NodeContext, context: &RequestContext, shard: u64) -> bool {
-    let replica = node_ctx.engine.shards().get(GroupId(shard)).filter(|_| context.hops == 0);
+fn is_forwarded_round_a_cut(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: GroupId,
+) -> bool {
+    let replica = node_ctx.engine.shards().get(shard).filter(|_| context.hops == 0);
     replica.is_some_and(|it| peers::is_cut_off(node_ctx, &it, it.leadership()))
 }
 
 /// Locates the leader if this node has a voter, which forwards to no other node.
-fn leader_at_voter(node_ctx: &NodeContext, shard: u64) -> Option<LeaderLocation> {
-    let replica = node_ctx.engine.shards().get(GroupId(shard))?;
+fn leader_at_voter(node_ctx: &NodeContext, shard: GroupId) -> Option<LeaderLocation> {
+    let replica = node_ctx.engine.shards().get(shard)?;
     let leadership = replica.leadership();
     (!leadership.is_non_voter).then(|| leader_of(&replica, leadership))
 }
@@ -154,7 +158,7 @@ pub async fn explain_from_map(
         ..ExplainResponse::default()
     };
     for shard in shards {
-        let target = Target { ctx, context, map: map.clone(), schema, shard };
+        let target = Target { ctx, context, map: map.clone(), schema, shard: GroupId(shard) };
         response = match keyspace.is_crdt() {
             true => describe_crdt(&target, explained, false)?,
             false => describe_plain(&target, &keyspace, request)?,
@@ -363,7 +367,7 @@ fn plain_read(level: ReadLevel) -> (Coordination, &'static str) {
 }
 
 fn replica_nodes(target: &Target<'_>) -> Vec<u64> {
-    let replicas = target.map.proto().replicas_of(target.shard).iter();
+    let replicas = target.map.proto().replicas_of(target.shard.0).iter();
     replicas.filter(|replica| !replica.is_lost()).map(|replica| replica.node_id).collect()
 }
 
@@ -385,7 +389,7 @@ fn predict(
     let lacks_leader = coordination == Coordination::AllWriters && !target.reaches_majority();
     ExplainResponse {
         coordination: coordination.into(),
-        shard: target.shard,
+        shard: target.shard.0,
         needed: needed as u32,
         available: nodes.len() - unreachable.len() >= needed && !lacks_leader,
         nodes,

@@ -17,6 +17,7 @@ use quorate_proto::v1::backup_client::BackupClient;
 use quorate_proto::v1::{
     ExportCrdtRequest, ExportCrdtResponse, Failure, KeyspaceMode, ListKeysRequest, Reason,
 };
+use quorate_raft::GroupId;
 use quorate_router::connections::{Pool, StreamGuard};
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forward, LostResponse, Patience, another_writer_may_serve};
@@ -66,7 +67,13 @@ pub async fn export(
     }
     let (ctx, shard) = (service.ctx()?, request.shard);
     let target = keyspace::query(&ctx.node_ctx, context, &request.keyspace, |map, keyspace| {
-        let target = Target { ctx, context, map: map.clone(), schema: schema_of(keyspace)?, shard };
+        let target = Target {
+            ctx,
+            context,
+            map: map.clone(),
+            schema: schema_of(keyspace)?,
+            shard: GroupId(shard),
+        };
         shards_of(map.proto(), keyspace, &ListKeysRequest { shard, ..Default::default() })?;
         // A peer's request may come from `is_empty`.
         if keyspace.mode() == KeyspaceMode::Restoring && !target.is_forwarded() {
@@ -96,21 +103,26 @@ pub async fn is_empty(
     })
     .await?;
     let checks = stream::iter(shards).map(|shard| {
-        is_shard_empty(Target { ctx, context, map: map.clone(), schema, shard }, name)
+        is_shard_empty(
+            Target { ctx, context, map: map.clone(), schema, shard: GroupId(shard) },
+            name,
+        )
     });
     checks.buffer_unordered(EXPORTS_MAX / 2).try_all(future::ready).await
 }
 
 async fn is_shard_empty(target: Target<'_>, name: &str) -> Result<bool, Failure> {
     let shard = target.shard;
-    let request = ExportCrdtRequest { shard, keyspace: name.to_owned(), ..Default::default() };
+    let request =
+        ExportCrdtRequest { shard: shard.0, keyspace: name.to_owned(), ..Default::default() };
     let mut pages = open(&target, request).await?;
     let first = timeout_at(target.deadline(), pages.try_next()).await.unwrap_or(Ok(None))?;
     let conclusive = first.filter(|page| page.exact || !page.rows.is_empty());
     conclusive.map(|page| page.rows.is_empty()).ok_or_else(|| {
         let message = format!(
             "cannot tell whether the keyspace \"{name}\" is empty, because the leader or a writer \
-             of shard {shard} does not respond"
+             of shard {shard} does not respond",
+            shard = shard.0
         );
         target.failure(Reason::WriterSilent, message)
     })

@@ -11,6 +11,7 @@ use quorate_proto::v1::{
     ClusterMap, Coordination, Failure, ListKeysRequest, ListKeysResponse, MapKeyspace, Reason,
     Receipt,
 };
+use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::keyspace;
 use quorate_router::validate::invalid;
@@ -44,7 +45,7 @@ pub async fn list_keys(
     for batch in shards.chunks(SHARDS_IN_FLIGHT) {
         let mut pages = Vec::new();
         for &shard in batch {
-            let target = Target { ctx, context, map: map.clone(), schema, shard };
+            let target = Target { ctx, context, map: map.clone(), schema, shard: GroupId(shard) };
             pages.push(list_shard(target, Arc::new(ListKeysRequest { shard, ..request.clone() })));
         }
         for page in try_join_all(pages).await? {

@@ -40,7 +40,7 @@ impl<'a> Local<'a> {
     fn is_replaced(&self, writer: u64) -> bool {
         let current = self.target.node_ctx().map.get();
         let map = current.as_ref().unwrap_or(&self.target.map).proto();
-        map.is_tombstoned(self.target.shard, writer)
+        map.is_tombstoned(self.target.shard.0, writer)
     }
 
     /// How many of the writers in [`Self::writer_count`] have a local update on disk.
@@ -70,9 +70,9 @@ impl<'a> Local<'a> {
     pub fn writer_count(&self) -> usize {
         let (current, shard) = (self.target.node_ctx().map.get(), self.target.shard);
         let map = current.as_ref().unwrap_or(&self.target.map).proto();
-        let voters = voters(map.replicas_of(shard)).filter(|voter| !voter.is_lost()).count();
+        let voters = voters(map.replicas_of(shard.0)).filter(|voter| !voter.is_lost()).count();
         let ledger = self.writer.replica.ledger();
-        let counts = |id: &&u64| **id == self.writer.id || !map.is_tombstoned(shard, **id);
+        let counts = |id: &&u64| **id == self.writer.id || !map.is_tombstoned(shard.0, **id);
         ledger.writers.keys().filter(counts).count().max(voters)
     }
 
@@ -127,7 +127,7 @@ impl<'a> Local<'a> {
                 self.target.failure(Reason::NoRights, format!("{missing} rights are missing"))
             }
             AccessError::Failed(failure) => {
-                not_applied(Failure { shard: self.target.shard, ..failure })
+                not_applied(Failure { shard: self.target.shard.0, ..failure })
             }
         }
     }
@@ -188,8 +188,10 @@ impl<'a> Local<'a> {
             false => format!("those of {} did not arrive", node_names(silent)),
         };
         let shard = self.target.shard;
-        let message =
-            format!("the read needs the updates of {count} writers of shard {shard}, but {cause}");
+        let message = format!(
+            "the read needs the updates of {count} writers of shard {shard}, but {cause}",
+            shard = shard.0
+        );
         Err(self.target.failure(Reason::WriterSilent, message))
     }
 
@@ -238,7 +240,7 @@ impl<'a> Local<'a> {
         let target = self.target;
         // A proposal from the minority side of a partition would only make the outcome unknown.
         if !target.reaches_majority() {
-            let message = format!("this node cannot reach a majority of shard {}", target.shard);
+            let message = format!("this node cannot reach a majority of shard {}", target.shard.0);
             return Err(target.failure(Reason::NoLeader, message));
         }
         Box::pin(peers::propose(target.ctx, target.shard, command)).await
@@ -256,7 +258,7 @@ impl<'a> Local<'a> {
         let Target { map, shard, .. } = self.target;
         Receipt {
             level: ReadLevel::Eventual.into(),
-            shard: *shard,
+            shard: shard.0,
             node_id: self.target.node_ctx().node.0,
             map_epoch: map.epoch(),
             history: map.proto().history.clone(),

@@ -47,7 +47,7 @@ pub(super) fn check_applied(local: &Local<'_>, is_write: bool) -> Result<(), Fai
         wanted.filter(|it| it.mode_epoch > 0 && it.mode_epoch > shard.watermark().mode.epoch);
     let mode = newer.map_or_else(|| shard.mode(), |keyspace| keyspace.mode());
     if !allows(mode, is_write) {
-        return Err(Failure { shard: target.shard, ..wrong_mode(mode) });
+        return Err(Failure { shard: target.shard.0, ..wrong_mode(mode) });
     }
     newer.map_or(Ok(()), |_| Err(target.no_writer()))
 }

@@ -150,7 +150,7 @@ async fn settle_before(local: &Local<'_>, operation: Operation) -> Result<Vec<Do
     let settled = exchange::wait_settled(target.ctx, &local.writer, &heads);
     if timeout_at(target.halfway(), settled).await.is_err() {
         let message =
-            format!("no leader of shard {} has settled the earlier updates", target.shard);
+            format!("no leader of shard {} has settled the earlier updates", target.shard.0);
         return Err(target.failure(Reason::NoLeader, message));
     }
     Ok(heads)

@@ -6,7 +6,7 @@
 use quorate_crdt::Seen;
 use quorate_proto::method::{Method, MethodRequest};
 use quorate_proto::v1::{Failure, Reason};
-use quorate_raft::{GroupId, NodeId};
+use quorate_raft::NodeId;
 use quorate_router::connections::Pool;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forward, Forwarded, LostResponse, another_writer_may_serve};
@@ -77,7 +77,7 @@ where
         }
         if let Some(NodeId(node)) = only {
             let message =
-                format!("this node reaches no writer of shard {} on n{node}", target.shard);
+                format!("this node reaches no writer of shard {} on n{node}", target.shard.0);
             return Err(target.failure(Reason::NoLeader, message));
         }
         Box::pin(wait_for_writer(target, &mut retry)).await?;
@@ -88,7 +88,7 @@ where
 /// request that needs the Raft log should be forwarded.
 pub(super) fn is_cut_off(target: &Target<'_>) -> bool {
     let node_ctx = target.node_ctx();
-    let replica = node_ctx.engine.shards().get(GroupId(target.shard));
+    let replica = node_ctx.engine.shards().get(target.shard);
     !target.is_forwarded()
         && replica.is_some_and(|it| peers::is_cut_off(node_ctx, &it, it.leadership()))
 }
@@ -106,7 +106,7 @@ pub(super) async fn try_elsewhere<R: Forward>(
 async fn wait_for_writer(target: &Target<'_>, retry: &mut Retry) -> Result<(), Failure> {
     let shard = target.shard;
     let context = RequestContext { deadline: target.deadline(), ..target.context.clone() };
-    let message = format!("this node cannot reach any writer of shard {shard}");
+    let message = format!("this node cannot reach any writer of shard {shard}", shard = shard.0);
     retry.pause(target.node_ctx(), &context, target.failure(Reason::NoLeader, message)).await
 }
 

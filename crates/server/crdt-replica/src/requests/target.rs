@@ -8,7 +8,7 @@ use quorate_crdt::calm::{self, Class, Operation};
 use quorate_crdt::{Schema, Seen};
 use quorate_proto::map::voters;
 use quorate_proto::v1::{Coordination, Copies, CopiesRule, Failure, MapKeyspace, Outcome, Reason};
-use quorate_raft::NodeId;
+use quorate_raft::{GroupId, NodeId};
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
 use quorate_router::validate::{invalid, over_limit};
@@ -29,7 +29,7 @@ pub(super) struct Target<'a> {
     pub context: &'a RequestContext,
     pub map: Arc<Map>,
     pub schema: Schema,
-    pub shard: u64,
+    pub shard: GroupId,
 }
 
 impl<'a> Target<'a> {
@@ -52,7 +52,7 @@ impl<'a> Target<'a> {
         keyspace::query(&ctx.node_ctx, context, name, |map, keyspace| {
             let schema = schema_of(keyspace)?;
             let shard = keyspace::owner(map.proto(), keyspace.id, key)?.id;
-            Ok(Self { ctx, context, map: map.clone(), schema, shard })
+            Ok(Self { ctx, context, map: map.clone(), schema, shard: GroupId(shard) })
         })
         .await
     }
@@ -96,7 +96,7 @@ impl<'a> Target<'a> {
 
     /// The nodes of the shard's voters.
     pub fn voters(&self) -> impl Iterator<Item = u64> {
-        voters(self.map.proto().replicas_of(self.shard)).map(|voter| voter.node_id)
+        voters(self.map.proto().replicas_of(self.shard.0)).map(|voter| voter.node_id)
     }
 
     pub fn reaches_majority(&self) -> bool {
@@ -105,11 +105,11 @@ impl<'a> Target<'a> {
 
     pub fn decode_seen(&self, seen: &[Bytes]) -> Result<Seen, Failure> {
         let check_mark = |mark| history_mark::check(self.node_ctx(), mark);
-        Seen::decode(seen, self.schema.keyspace, self.shard, check_mark)
+        Seen::decode(seen, self.schema.keyspace, self.shard.0, check_mark)
     }
 
     pub fn encode_seen(&self, seen: &Seen) -> Bytes {
-        seen.encode(self.schema.keyspace, self.shard, self.map.proto().history_mark())
+        seen.encode(self.schema.keyspace, self.shard.0, self.map.proto().history_mark())
     }
 
     pub fn classify(&self, operation: Operation, is_sealed: bool) -> Class {
@@ -124,13 +124,13 @@ impl<'a> Target<'a> {
     }
 
     pub fn failure(&self, reason: Reason, message: impl Into<String>) -> Failure {
-        Failure { shard: self.shard, ..Failure::of(reason, message) }
+        Failure { shard: self.shard.0, ..Failure::of(reason, message) }
     }
 
     /// The failure that sends a request on to another writer.
     pub fn no_writer(&self) -> Failure {
         let (node, shard) = (self.node_ctx().node.0, self.shard);
-        let message = format!("node {node} has no open writer of shard {shard}");
+        let message = format!("node {node} has no open writer of shard {shard}", shard = shard.0);
         Failure { only_this_node: true, ..self.failure(Reason::NoLeader, message) }
     }
 
@@ -138,7 +138,7 @@ impl<'a> Target<'a> {
         let message = format!(
             "a context or `seen` value names updates of shard {} that no reachable replica has \
              received; retry later, or read again for a new one",
-            self.shard
+            self.shard.0
         );
         Failure { outcome: Outcome::NotApplied.into(), ..self.failure(Reason::TokenAhead, message) }
     }

@@ -17,7 +17,7 @@ use quorate_proto::raft::v1::{
     WriteEtcdResponse,
 };
 use quorate_proto::v1::{Failure, Reason};
-use quorate_raft::NodeId;
+use quorate_raft::{GroupId, NodeId};
 use quorate_router::connections::Pool;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forward, Forwarded, LostResponse, Patience};
@@ -113,7 +113,7 @@ struct Route {
     /// Batches that wait for a paused leader must not hold up those for its successor.
     next_hop: NodeId,
     keyspace: u32,
-    shard: u64,
+    shard: GroupId,
     /// The leader admits each write as this user's.
     user: User,
 }
@@ -135,7 +135,7 @@ impl Batcher {
         &self,
         node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
-        shard: u64,
+        shard: GroupId,
         keyspace: u32,
         command: &EtcdCommand,
     ) -> Forwarded<TxnResponse> {

@@ -100,7 +100,7 @@ async fn send(
         if let Some(led) = LedShard::find(node_ctx, shard) {
             return hold(&led, context, peer.0).await;
         }
-        peers::call(node_ctx, context, peers::Target::Leader(shard.0), peer).await.into_result()
+        peers::call(node_ctx, context, peers::Target::Leader(shard), peer).await.into_result()
     };
     // Nothing is trimmed without a leader, and the next renewal may reach one.
     let Ok(Ok(response)) = timeout_at(context.deadline, call).await else { return false };
@@ -120,7 +120,7 @@ pub(super) async fn serve(
     request: HoldEtcdHistoryRequest,
 ) -> Result<HoldEtcdHistoryResponse, Failure> {
     let shard = shard_of(node_ctx, request.keyspace)?;
-    let led = LedShard::find(node_ctx, shard).ok_or_else(|| node_ctx.complete(not_led(shard.0)))?;
+    let led = LedShard::find(node_ctx, shard).ok_or_else(|| node_ctx.complete(not_led(shard)))?;
     hold(&led, context, request).await
 }
 

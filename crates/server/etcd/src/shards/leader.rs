@@ -4,6 +4,7 @@ use quorate_proto::etcdserverpb::TxnResponse;
 use quorate_proto::raft::v1::EtcdCommand;
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::v1::{Failure, MapKeyspace, MapShard};
+use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::keyspace::{check_mode_applied, over_quota};
 use quorate_router::led::LedShard;
@@ -64,6 +65,6 @@ impl Leader<'_> {
         }
         check_mode_applied(keyspace, shard)?;
         node_ctx.check_quorum(owner)?;
-        node_ctx.check_disks(owner.id, !stores)
+        node_ctx.check_disks(GroupId(owner.id), !stores)
     }
 }

@@ -76,13 +76,13 @@ struct RunWait {
 
 impl RunWait {
     fn new(node_ctx: &NodeContext) -> Self {
-        let term = node_ctx.engine.shards().get(GroupId(0)).map(|meta| meta.leadership().term);
+        let term = node_ctx.engine.shards().get(GroupId::META).map(|meta| meta.leadership().term);
         Self { mark: node_ctx.map.history_mark(), term, leader_known: None }
     }
 
     fn is_pending(&mut self, node_ctx: &NodeContext) -> bool {
         let (Some(map), Some(meta)) =
-            (node_ctx.map.get(), node_ctx.engine.shards().get(GroupId(0)))
+            (node_ctx.map.get(), node_ctx.engine.shards().get(GroupId::META))
         else {
             return false;
         };

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_controller::{ClientLoad, LoadMonitor, META, is_ahead_of_log, may_throttle};
+use quorate_controller::{ClientLoad, LoadMonitor, is_ahead_of_log, may_throttle};
 use quorate_multiraft::{ReplicaHandle, SnapshotRequest, is_repair};
 use quorate_placement::moves;
 use quorate_proto::v1::ClusterMap;
@@ -74,9 +74,9 @@ impl SnapshotSender {
     /// shard's can take hours.
     async fn wait_for_meta_move(&self, group: GroupId, to: NodeId) {
         let may_start = |map: &ClusterMap| {
-            group == META
+            group == GroupId::META
                 || map
-                    .move_of(META.0)
+                    .move_of(GroupId::META.0)
                     .is_none_or(|replica_move| moves::endpoints(map, replica_move).1 != to.0)
         };
         let mut maps = self.node_ctx.map.watch();
@@ -160,7 +160,7 @@ async fn send_snapshot(
 ) -> Result<u64, String> {
     let (engine, transport) = (&sender.node_ctx.engine, &sender.transport);
     // Before it has a permit, so that the moves of many small replicas wait at the same time.
-    if group != META
+    if group != GroupId::META
         && let Some(shard) = engine.shards().get(group)
         && !shard.members().is_voter(request.to.id)
         && has_long_log(&shard)

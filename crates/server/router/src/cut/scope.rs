@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_proto::limits::KEY_BYTES_MAX;
 use quorate_proto::v1::{ClusterMap, Failure, MapKeyspace, Partitioner, TxnRange};
+use quorate_raft::GroupId;
 use tokio::time::timeout_at;
 
 use super::{ALL_KEYS, unavailable};
@@ -50,7 +51,7 @@ impl CutScope<'_> {
             if timeout_at(context.deadline, sync).await != Ok(true) {
                 let message = "the meta group cannot be reached to confirm the keyspace's listed \
                                values; retry later";
-                return Err(unavailable(0, message.to_owned()));
+                return Err(unavailable(GroupId::META, message.to_owned()));
             }
         }
         with_current_map(node_ctx, context, |map| self.owners_in(map.proto(), keyspace)).await
@@ -83,7 +84,7 @@ impl CutScope<'_> {
         if owners.is_empty() {
             let shards = map.shards_in(keyspace);
             let next = shards.iter().find(|shard| shard.overlaps(&self.covered().start, b""));
-            let dropped = || unavailable(0, "the keyspace has no shards".to_owned());
+            let dropped = || unavailable(GroupId::META, "the keyspace has no shards".to_owned());
             owners.insert(next.or(shards.last()).ok_or_else(dropped)?.id, None);
         }
         let mut shards = map.shards_in(keyspace).iter().filter(|it| owners.contains_key(&it.id));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_state_machine::LogTime;
 use quorate_txn::cut_priority_us;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -55,7 +56,7 @@ pub(super) async fn take(
                 if cut.owners().await? == owners {
                     return Ok(time);
                 }
-                unavailable(0, "the keyspace's shards have changed".to_owned())
+                unavailable(GroupId::META, "the keyspace's shards have changed".to_owned())
             }
             Err(failure) if matches!(failure.reason(), Reason::TimeAhead | Reason::DiskFull) => {
                 return Err(failure);
@@ -66,7 +67,7 @@ pub(super) async fn take(
         if pause >= context.remaining() {
             let message = format!("the strict cut failed: {}", failure.message);
             let retry_after = pause.try_into().ok();
-            return Err(Failure { retry_after, ..unavailable(failure.shard, message) });
+            return Err(Failure { retry_after, ..unavailable(GroupId(failure.shard), message) });
         }
         sleep(pause).await;
     }

@@ -33,7 +33,7 @@ pub(super) enum LeaderRoute {
 pub(super) fn leader_route<R: Forward>(
     node_ctx: &NodeContext,
     context: &RequestContext,
-    shard: u64,
+    shard: GroupId,
     request: &R,
 ) -> LeaderRoute {
     // Two more hops must be left, and a Pipeline's later writes could overtake the request.
@@ -43,7 +43,7 @@ pub(super) fn leader_route<R: Forward>(
 
 /// The node to which a write for the leader of a shard would go now.
 #[must_use]
-pub fn next_hop(node_ctx: &NodeContext, shard: u64) -> Option<NodeId> {
+pub fn next_hop(node_ctx: &NodeContext, shard: GroupId) -> Option<NodeId> {
     match route(node_ctx, shard, true, false, false) {
         LeaderRoute::Known(node, _) | LeaderRoute::Guess { node, .. } => Some(node),
         LeaderRoute::Replicas(_) | LeaderRoute::Unknown | LeaderRoute::Gone => None,
@@ -52,12 +52,12 @@ pub fn next_hop(node_ctx: &NodeContext, shard: u64) -> Option<NodeId> {
 
 fn route(
     node_ctx: &NodeContext,
-    shard: u64,
+    shard: GroupId,
     may_go_round: bool,
     followers_forward: bool,
     is_idempotent: bool,
 ) -> LeaderRoute {
-    if let Some(voter) = node_ctx.engine.shards().get(GroupId(shard)) {
+    if let Some(voter) = node_ctx.engine.shards().get(shard) {
         let now = voter.leadership();
         let sees_elections = !now.is_non_voter && (now.leader.is_some() || !voter.is_damaged());
         if sees_elections && !(may_go_round && !now.is_leader && is_cut_off(node_ctx, &voter, now))
@@ -84,10 +84,10 @@ fn route(
     node.map_or(LeaderRoute::Unknown, |node| LeaderRoute::Guess { node, relays })
 }
 
-fn replicas_of(map: &Map, shard: u64) -> Option<&[MapReplica]> {
+fn replicas_of(map: &Map, shard: GroupId) -> Option<&[MapReplica]> {
     match shard {
-        0 => Some(&map.proto().meta_replicas),
-        _ => Some(&map.shard(GroupId(shard))?.replicas),
+        GroupId::META => Some(&map.proto().meta_replicas),
+        _ => Some(&map.shard(shard)?.replicas),
     }
 }
 
@@ -101,11 +101,11 @@ fn other_nodes(node_ctx: &NodeContext, replicas: &[MapReplica]) -> Vec<NodeId> {
 /// nodes come last. A node behind a cut link is left out if there is another.
 pub(super) fn by_health(
     node_ctx: &NodeContext,
-    shard: u64,
+    shard: GroupId,
     replicas: &[MapReplica],
 ) -> Vec<NodeId> {
     let (seen, members) = (&node_ctx.observations, &node_ctx.members);
-    let local = node_ctx.engine.shards().get(GroupId(shard)).map(|it| it.leadership());
+    let local = node_ctx.engine.shards().get(shard).map(|it| it.leadership());
     // A removed replica never hears of later elections.
     let observed = local.filter(|it| !it.is_outside_group()).and_then(|it| it.leader);
     let leader = observed.or_else(|| seen.leader(shard));
@@ -129,7 +129,11 @@ pub(super) fn by_health(
 
 /// The connected nodes with a replica: healthy before slow and suspect ones, then the nearest, then
 /// those with spare CPU.
-pub(super) fn by_distance(node_ctx: &NodeContext, shard: u64, only: Option<NodeId>) -> Vec<NodeId> {
+pub(super) fn by_distance(
+    node_ctx: &NodeContext,
+    shard: GroupId,
+    only: Option<NodeId>,
+) -> Vec<NodeId> {
     let Some(map) = node_ctx.map.get() else { return Vec::new() };
     let mut nodes = other_nodes(node_ctx, replicas_of(&map, shard).unwrap_or_default());
     nodes.retain(|node| (node_ctx.is_connected)(*node) && only.is_none_or(|only| only == *node));

@@ -66,7 +66,7 @@ impl Retry {
         failure: Failure,
     ) -> Result<(), Failure> {
         // Subscribed first, so that no election can end unnoticed after the check below.
-        let changed = route_changed(node_ctx, failure.shard);
+        let changed = route_changed(node_ctx, GroupId(failure.shard));
         let voter = node_ctx.engine.shards().get(GroupId(failure.shard)).map(|it| it.leadership());
         let is_electing = voter.is_some_and(|it| !it.is_non_voter && it.leader.is_none());
         let delay = self.delay(context, failure, election_allowance(node_ctx), is_electing)?;
@@ -176,7 +176,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_write_does_not_poll_during_an_election() {
         let (context, mut retry, mut attempts) = (RequestContext::internal(), once(), 0);
-        while let Ok(delay) = retry.delay(&context, not_led(1), Duration::ZERO, true) {
+        while let Ok(delay) = retry.delay(&context, not_led(GroupId(1)), Duration::ZERO, true) {
             attempts += 1;
             sleep(delay).await;
         }
@@ -190,7 +190,9 @@ mod tests {
             let started = Instant::now();
             advance(2 * LEADER_TIMEOUT).await;
             retry.discount(started);
-            retry.delay(&context, not_led(1), Duration::ZERO, false).expect("another attempt");
+            retry
+                .delay(&context, not_led(GroupId(1)), Duration::ZERO, false)
+                .expect("another attempt");
         }
     }
 }

@@ -87,7 +87,7 @@ async fn probe(node_ctx: Arc<NodeContext>, node: NodeId, address: String) -> Res
 }
 
 fn prune(node_ctx: &NodeContext, map: &Map) {
-    node_ctx.observations.prune(|shard| shard == 0 || map.shard(GroupId(shard)).is_some());
+    node_ctx.observations.prune(|shard| shard == GroupId::META || map.shard(shard).is_some());
     // A connected node may be about to enter the map.
     let is_member = |node| map.node(node).is_some_and(|it| !it.is_gone());
     node_ctx.connections.retain(|node| is_member(node) || (node_ctx.is_connected)(node));

@@ -72,7 +72,7 @@ impl ReadScope<'_> {
         }
         node_ctx.metrics.calls.intent_waits.inc();
         let _parked = context.park();
-        let _ticket = node_ctx.waits.enter(shard.group.0, WaitKind::Read, self.locks(&conflicts));
+        let _ticket = node_ctx.waits.enter(shard.group, WaitKind::Read, self.locks(&conflicts));
         // These levels need no contact with the leader, so this follower may just be lagging.
         let may_forward = matches!(level, Consistency::Session(_) | Consistency::Bounded(_))
             && context.hops == 0

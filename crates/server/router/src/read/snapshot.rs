@@ -34,7 +34,7 @@ pub(super) async fn wait_for_cut(
         return Ok(true);
     }
     let _parked = context.park();
-    match close(node_ctx, context, shard.group.0, at).await {
+    match close(node_ctx, context, shard.group, at).await {
         // After WRONG_SHARD, this replica is about to apply the seal.
         Err(failure) if failure.reason() != Reason::WrongShard => return Err(failure),
         _ => context.record_stage("closed"),
@@ -84,7 +84,7 @@ pub(crate) fn history_failure(
     error: HistoryError,
 ) -> Failure {
     match error {
-        HistoryError::Compacted { point } => compacted(shard.group.0, at, point),
+        HistoryError::Compacted { point } => compacted(shard.group, at, point),
         HistoryError::NotRecording => {
             let map = node_ctx.map.get();
             let keyspace = map.as_ref().and_then(|map| map.proto().keyspace(shard.span.keyspace()));

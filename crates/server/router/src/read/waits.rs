@@ -182,7 +182,7 @@ async fn establish_level(
     }
     if is_sealed() {
         if !matches!(level, Consistency::Stale) || is_restoring() {
-            Box::pin(routing::wait_for_children(node_ctx, context, shard.group.0)).await?;
+            Box::pin(routing::wait_for_children(node_ctx, context, shard.group)).await?;
             return Ok(ReadRoute::Reroute);
         }
         age = None;

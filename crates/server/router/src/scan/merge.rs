@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use quorate_proto::limits::{SCAN_BYTES_MAX, SCAN_MESSAGE_BYTES_MAX, SCAN_TIME_MAX};
 use quorate_proto::v1::{Failure, Reason, Receipt, ScanResponse, ScanRow, SessionToken};
+use quorate_raft::GroupId;
 use quorate_util::time_slice::TimeSlice;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
@@ -212,7 +213,7 @@ impl ScanMerge {
         self.sources = match self.route.open_next(&context, &self.plan).await {
             Err(failure) if failure.reason() == Reason::WrongShard && !self.has_advanced() => {
                 self.earlier_receipts.clear();
-                wait_for_route(&self.node_ctx, failure.shard, RETRY_DELAY).await;
+                wait_for_route(&self.node_ctx, GroupId(failure.shard), RETRY_DELAY).await;
                 self.route.open_first(&context, &self.plan).await?
             }
             opened => opened?,

@@ -46,7 +46,7 @@ type RemotePermit = OnceCell<Arc<Permit>>;
 
 /// The part of a scan that another node reads from one shard.
 struct ShardScan<'a> {
-    shard: u64,
+    shard: GroupId,
     request: ScanRequest,
     context: &'a RequestContext,
 }
@@ -69,14 +69,14 @@ impl Forward for ShardScan<'_> {
 
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status> {
         let mut request = head.map(|()| self.request.clone());
-        request.metadata_mut().insert(ONLY_SHARD_HEADER, self.shard.into());
+        request.metadata_mut().insert(ONLY_SHARD_HEADER, self.shard.0.into());
         // A replica has a share of the time to open the stream, but all of it to send rows.
         request.set_timeout(self.context.remaining());
         Ok(Box::pin(kv(channel).scan(request).await?.into_inner()))
     }
 }
 
-pub(super) fn not_in_map(shard: u64) -> Failure {
+pub(super) fn not_in_map(GroupId(shard): GroupId) -> Failure {
     Failure::of(Reason::WrongShard, format!("this node's map has no shard {shard}"))
 }
 
@@ -93,9 +93,9 @@ pub(super) struct ScanOpener<'a> {
 
 impl ScanOpener<'_> {
     /// Opens shards concurrently. Fails with WRONG_SHARD if one has been split or merged.
-    pub(super) async fn open_all(&self, shards: &[u64]) -> Result<Vec<RowSource>, Failure> {
+    pub(super) async fn open_all(&self, shards: &[GroupId]) -> Result<Vec<RowSource>, Failure> {
         let map = self.node_ctx.map()?;
-        let owners = shards.iter().map(|id| map.shard(GroupId(*id)).ok_or_else(|| not_in_map(*id)));
+        let owners = shards.iter().map(|id| map.shard(*id).ok_or_else(|| not_in_map(*id)));
         let owners = owners.collect::<Result<Vec<_>, _>>()?;
         let remote = RemotePermit::default();
         let opened = try_join_all(owners.iter().map(|owner| self.open(&remote, owner))).await?;
@@ -126,8 +126,8 @@ impl ScanOpener<'_> {
                 return Box::pin(self.open_remote(remote, owner)).await.map(RowSource::Remote);
             }
             Pinned::Sealed => {
-                routing::wait_for_children(node_ctx, context, owner.id).await?;
-                return Err(not_in_map(owner.id));
+                routing::wait_for_children(node_ctx, context, GroupId(owner.id)).await?;
+                return Err(not_in_map(GroupId(owner.id)));
             }
         };
         let _share = pin_share(node_ctx, context, &shard)?;
@@ -157,7 +157,7 @@ impl ScanOpener<'_> {
             let scope = ReadScope::Range(&self.plan.range);
             match ready_for(self.node_ctx, self.context, &shard, self.level, &scope).await? {
                 ReadRoute::Local(receipt) => return Ok(OpenedShard::Local(shard, receipt)),
-                ReadRoute::Reroute => return Err(not_in_map(owner.id)),
+                ReadRoute::Reroute => return Err(not_in_map(GroupId(owner.id))),
                 ReadRoute::Forward => {}
             }
         }
@@ -202,7 +202,7 @@ impl ScanOpener<'_> {
             route: keyspace::pin(None, plan.range.keyspace),
             ..request.clone()
         };
-        let scan = ShardScan { shard: owner.id, request, context };
+        let scan = ShardScan { shard: GroupId(owner.id), request, context };
         match peers::call(node_ctx, context, Target::Replica(owner), &scan).await.into_result() {
             Ok(responses) => Ok(RemoteScan::new(responses, permit)),
             // That describes another node, and this one is serving.

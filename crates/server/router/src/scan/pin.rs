@@ -93,7 +93,7 @@ pub(super) async fn pin_unlocked(
         }
         ticket.get_or_insert_with(|| {
             let locks = ReadScope::Range(range).locks(&conflicts);
-            node_ctx.waits.enter(shard.group.0, WaitKind::Transaction, locks)
+            node_ctx.waits.enter(shard.group, WaitKind::Transaction, locks)
         });
         // The watermark can be behind the pin.
         let published = timeout_at(until, shard.applied_index.wait(index)).await;

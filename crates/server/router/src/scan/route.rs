@@ -94,7 +94,7 @@ impl ScanRoute {
             self.empty_ranges = 0;
         }
         let count = (self.empty_ranges / READ_AHEAD_DIVISOR).max(1).min(self.ranges.len());
-        let shards: Vec<u64> = self.ranges.drain(..count).flatten().collect();
+        let shards: Vec<_> = self.ranges.drain(..count).flatten().map(GroupId).collect();
         let Self { node_ctx, request, level, .. } = &*self;
         let is_forwarded = self.is_forwarded();
         let opener = ScanOpener { node_ctx, context, level, request, plan, is_forwarded };
@@ -129,7 +129,7 @@ impl ScanRoute {
         let all = map.shards_in(range.keyspace);
         if let Some(GroupId(only)) = self.only {
             let shard = all.iter().find(|shard| shard.id == only);
-            return shard.map(std::slice::from_ref).ok_or_else(|| not_in_map(only));
+            return shard.map(std::slice::from_ref).ok_or_else(|| not_in_map(GroupId(only)));
         }
         let first = all.partition_point(|shard| !shard.overlaps(&range.start, b""));
         let first = first.min(all.len().saturating_sub(1));

@@ -13,6 +13,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use quorate_proto::raft::v1::command_operation::Kind;
 use quorate_proto::raft::v1::{CommandOperation, GetKey};
 use quorate_proto::v1::{AckLevel, BatchResponse, Failure, Outcome, Program, Reason};
+use quorate_raft::GroupId;
 
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
@@ -91,7 +92,7 @@ impl<'a> AllVoters<'a> {
                 let owner = keyspace::owner(map.proto(), self.write.keyspace(), key)?;
                 by_shard.insert(owner.id, key.clone());
             }
-            let probes = stream::iter(by_shard).map(|(shard, key)| self.probe(shard, key));
+            let probes = stream::iter(by_shard).map(|(shard, key)| self.probe(GroupId(shard), key));
             if probes.buffer_unordered(PROBES_MAX).try_all(std::future::ready).await? {
                 return Ok(());
             }
@@ -99,7 +100,7 @@ impl<'a> AllVoters<'a> {
     }
 
     /// Returns `false` if the shard has been replaced, so that one key no longer stands for all.
-    async fn probe(&self, shard: u64, key: Bytes) -> Result<bool, Failure> {
+    async fn probe(&self, shard: GroupId, key: Bytes) -> Result<bool, Failure> {
         let (node_ctx, started) = (self.node_ctx, tokio::time::Instant::now());
         let context =
             &RequestContext { hops: 0, started, stream_slot: None, ..self.context.clone() };
@@ -111,7 +112,7 @@ impl<'a> AllVoters<'a> {
             ValidatedWrite::new(probe, self.write.destination().clone(), &node_ctx.rules)?;
         match write::write(node_ctx, context, &mut probe).await? {
             WriteOutput::Operations(BatchResponse { receipt: Some(it), .. })
-                if it.shard == shard =>
+                if it.shard == shard.0 =>
             {
                 Ok(true)
             }

@@ -102,7 +102,7 @@ impl LocalWrite<'_> {
         let Self { node_ctx, context, shard, .. } = *self;
         let draining = shard.members().voters().find(|voter| (node_ctx.is_draining)(voter.node));
         if let Some(voter) = draining.filter(|_| !is_replay) {
-            return Err(voter_unavailable(shard.group.0, voter.node));
+            return Err(voter_unavailable(shard.group, voter.node));
         }
         let (confirm, confirmed) = oneshot::channel();
         let proposed = self.submit(payload, AckPolicy::All { confirm, is_replay }).await?;

@@ -36,7 +36,7 @@ impl ValidatedWrite {
         options.keyspace = keyspace::forwarded_name(&options.keyspace);
         options.route = keyspace::pin(options.route, self.destination.keyspace_id());
         if self.destination.lane.is_some() && options.session.is_none() {
-            options.route = options.route.map(|hint| RouteHint { shard: self.shard, ..hint });
+            options.route = options.route.map(|hint| RouteHint { shard: self.shard.0, ..hint });
         }
         options
     }

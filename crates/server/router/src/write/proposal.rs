@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_multiraft::{CancelFlag, Proposal, ReplicaHandle};
 use quorate_proto::v1::{AckLevel, Failure, ReadLevel, Reason, Receipt};
-use quorate_raft::LogId;
+use quorate_raft::{GroupId, LogId};
 use quorate_state_machine::{CommandResponse, LogTime, OperationResult, WriteResult};
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
@@ -72,7 +72,7 @@ pub async fn propose_local(
     // The meta group must go on while user data is throttled.
     let _room = match shard.group.0 {
         0 => None,
-        group => Some(node_ctx.wait_for_room(group, bytes, until).await?),
+        group => Some(node_ctx.wait_for_room(GroupId(group), bytes, until).await?),
     };
     let (proposal, mut receiver) = proposal.bind(shard.group, cancel_guard.0.clone());
     if let Err(proposal) = node_ctx.engine.propose(proposal) {
@@ -89,7 +89,7 @@ pub async fn propose_local(
         // A former leader whose disk hangs never applies the entry. Its successor answers a retry.
         if peers::is_impaired(node_ctx, shard, shard.leadership()) {
             let when = "when the leader moved away from a slow disk or a cut link";
-            return Err(unknown(shard.group.0, Code::Unknown, when));
+            return Err(unknown(shard.group, Code::Unknown, when));
         }
     };
     let answer = match waited {
@@ -108,7 +108,7 @@ pub async fn propose_local(
             return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
         }
         Err(_) => {
-            return Err(unknown(shard.group.0, Code::DeadlineExceeded, "before it committed"));
+            return Err(unknown(shard.group, Code::DeadlineExceeded, "before it committed"));
         }
     };
     let now = Instant::now();

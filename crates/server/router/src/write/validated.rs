@@ -18,6 +18,7 @@ use quorate_proto::v1::{
     Partitioner, Program, Reason, WriteSession,
 };
 use quorate_proto::version::{AUTH_LEVEL, EXPIRE_LEVEL, IDEMPOTENCY_LEVEL, KEYSPACE_LEVEL};
+use quorate_raft::GroupId;
 use quorate_state_machine::program::{Guards, lock_set};
 use quorate_state_machine::{ClientTag, KeyedWrite, Map, SessionId, WriteKey, command};
 use quorate_storage::{RowKey, RowKind};
@@ -45,7 +46,7 @@ pub struct ValidatedWrite {
     pub(super) options: WriteOptions,
     pub(super) destination: Destination,
     /// The shard of the current attempt; 0 until it is routed.
-    pub(super) shard: u64,
+    pub(super) shard: GroupId,
     /// When it was last blocked by an intent, in milliseconds since its arrival.
     blocked_ms: Option<u32>,
 }
@@ -100,7 +101,7 @@ impl ValidatedWrite {
         options: WriteOptions,
         destination: Destination,
     ) -> Self {
-        Self { command, key, options, destination, shard: 0, blocked_ms: None }
+        Self { command, key, options, destination, shard: GroupId::default(), blocked_ms: None }
     }
 
     /// The acknowledgement level that the caller requested.
@@ -307,10 +308,10 @@ impl ValidatedWrite {
 
     /// Encodes the log entry's payload for a shard and epoch, at a feature level that every node of
     /// a cluster of this version can apply.
-    pub fn encode(&mut self, shard: u64, shard_epoch: u64, cluster_version: u32) -> Bytes {
+    pub fn encode(&mut self, shard: GroupId, shard_epoch: u64, cluster_version: u32) -> Bytes {
         command::downgrade_to(&mut self.command, cluster_version);
         command::upgrade_to(&mut self.command, cluster_version);
-        command::encode(&mut self.command, shard, shard_epoch)
+        command::encode(&mut self.command, shard.0, shard_epoch)
     }
 }
 
@@ -422,7 +423,7 @@ mod tests {
                 key: Bytes::new(),
                 options,
                 destination: Destination::default(),
-                shard: 0,
+                shard: GroupId::default(),
                 blocked_ms: None,
             };
             write.check_version(cluster_version).map_err(|failure| failure.reason())

@@ -98,7 +98,7 @@ impl<'a> WaitingWrite<'a> {
             if needs_clock(&command.command) {
                 command.command.clock_ms = time::ttl_clock(node_ctx, context, shard).await?;
             }
-            let payload = command.encode(shard.group.0, shard.epoch, cluster_version);
+            let payload = command.encode(shard.group, shard.epoch, cluster_version);
             let write = LocalWrite { node_ctx, context, shard, command };
             match write.propose(payload, settings).await? {
                 Some((_, CommandResponse::Rejected(Rejection::KeyLocked(conflict)))) => {
@@ -149,7 +149,7 @@ impl<'a> WaitingWrite<'a> {
         if self.ticket.is_none() {
             self.node_ctx.metrics.calls.intent_waits.inc();
             let (kind, locks) = wanted_locks(write);
-            self.ticket = Some(self.node_ctx.waits.enter(self.shard.group.0, kind, locks));
+            self.ticket = Some(self.node_ctx.waits.enter(self.shard.group, kind, locks));
         }
     }
 }

@@ -24,7 +24,7 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{AuthMode, AuthState, Failure, Reason};
 use quorate_proto::version::AUTH_LEVEL;
-use quorate_raft::NodeId;
+use quorate_raft::{GroupId, NodeId};
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::{NodeContext, NodeContextCell};
 use quorate_router::peers;
@@ -36,7 +36,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use tracing::{debug, info, warn};
 
-use super::records::{self, META};
+use super::records::{self};
 use super::{RpcResult, commit};
 
 /// The delay after a failed refresh.
@@ -147,7 +147,7 @@ impl AuthCache {
                 let context = RequestContext::internal();
                 if let Err(failure) = self.refresh(&node_ctx, &context).await {
                     debug!(why = failure.message, "auth state: not confirmed");
-                    wait_for_route(&node_ctx, META.0, RETRY_INTERVAL).await;
+                    wait_for_route(&node_ctx, GroupId::META, RETRY_INTERVAL).await;
                     continue;
                 }
                 has_asked = true;
@@ -236,7 +236,8 @@ impl AuthCache {
     async fn maintain(self, node_ctx: Arc<NodeContext>) {
         let state = self.0.cell.authorizer.state().unwrap_or_default();
         let context = RequestContext::internal();
-        let leads = node_ctx.engine.shards().get(META).is_some_and(|it| it.leadership().is_leader);
+        let leads =
+            node_ctx.engine.shards().get(GroupId::META).is_some_and(|it| it.leadership().is_leader);
         let is_enforced = state.mode() != AuthMode::Unspecified;
         let resets = is_enforced
             && self.0.reset_of == state.enabled_at

@@ -27,7 +27,6 @@ use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-pub(super) const META: GroupId = GroupId(0);
 /// How long one voter may take to read, before another is asked.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -61,7 +60,7 @@ async fn pause(
     if Instant::now() + delay >= context.deadline {
         return Err(no_leader());
     }
-    routing::wait_for_route(node_ctx, META.0, delay).await;
+    routing::wait_for_route(node_ctx, GroupId::META, delay).await;
     Ok(())
 }
 
@@ -101,8 +100,12 @@ pub(super) async fn read_local(
     context: &RequestContext,
     request: &ReadRecordRequest,
 ) -> Result<ReadRecordResponse, Failure> {
-    let meta =
-        node_ctx.engine.shards().get(META).filter(|it| it.is_serving()).ok_or_else(no_leader)?;
+    let meta = node_ctx
+        .engine
+        .shards()
+        .get(GroupId::META)
+        .filter(|it| it.is_serving())
+        .ok_or_else(no_leader)?;
     let ReadRoute::Local(receipt) =
         read::ready(node_ctx, context, &meta, &Consistency::Linearizable).await?
     else {
@@ -129,8 +132,13 @@ pub(crate) async fn swap(
     loop {
         let result = match swap_local(node_ctx, context, &request).await {
             Err(failure) if failure.reason() == Reason::NoLeader => {
-                match peers::call(node_ctx, context, Target::Leader(META.0), &PeerSwap(&request))
-                    .await
+                match peers::call(
+                    node_ctx,
+                    context,
+                    Target::Leader(GroupId::META),
+                    &PeerSwap(&request),
+                )
+                .await
                 {
                     Forwarded::NotSent(_) => Err(no_leader()),
                     forwarded => forwarded.into_result().map(|response| response.swapped),
@@ -152,7 +160,7 @@ pub(super) async fn swap_local(
     context: &RequestContext,
     request: &SwapRecordRequest,
 ) -> Result<bool, Failure> {
-    let meta = node_ctx.engine.shards().get(META);
+    let meta = node_ctx.engine.shards().get(GroupId::META);
     let meta = meta.filter(|it| routing::leader_of(it, it.leadership()) == LeaderLocation::Local);
     let SwapRecordRequest { key, revision, value } = request.clone();
     let command = encode_swap(key.into(), revision, value);

@@ -9,6 +9,7 @@ use quorate_proto::limits::KEYSPACES_MAX;
 use quorate_proto::raft::v1::SwapKeyspaces;
 use quorate_proto::v1::{ClusterMap, Failure, KeyspaceVersion, MapKeyspace, Reason};
 use quorate_proto::version::BACKUP_LEVEL;
+use quorate_raft::GroupId;
 use quorate_router::admin::KeyspaceSwapper;
 use quorate_router::context::RequestContext;
 use quorate_router::node_context::NodeContext;
@@ -87,7 +88,7 @@ pub(super) async fn current(
             let message = "the meta group, which keeps holds, modes and checkpoints, has no leader";
             return Err(retry_after(Failure::of(Reason::NoLeader, message), 100));
         }
-        wait_for_route(node_ctx, 0, RETRY_DELAY).await;
+        wait_for_route(node_ctx, GroupId::META, RETRY_DELAY).await;
     }
     node_ctx.map()
 }

@@ -12,6 +12,7 @@ use quorate_proto::v1::{
     ClusterMap, Failure, KeyspaceVersion, MapKeyspace, Reason, SetModeRequest,
 };
 use quorate_proto::version::PERIOD_LEVEL;
+use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::routing::{RETRY_DELAY, wait_for_route};
 use quorate_router::time;
@@ -161,7 +162,7 @@ impl ModeChange {
                     return self.wait_for_shards(context, &reverted).await.map_err(after_change);
                 }
                 Err(_) if context.remaining() > RETRY_DELAY => {
-                    wait_for_route(&self.editor.node_ctx, 0, RETRY_DELAY).await;
+                    wait_for_route(&self.editor.node_ctx, GroupId::META, RETRY_DELAY).await;
                 }
                 Err(failure) => {
                     let error = &failure.message;

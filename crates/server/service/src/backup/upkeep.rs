@@ -72,7 +72,7 @@ impl Upkeep {
     fn observe(&mut self, node_ctx: &Arc<NodeContext>) {
         let shards = node_ctx.engine.shards();
         self.now = time::now(node_ctx);
-        self.leads_meta = shards.get(GroupId(0)).is_some_and(|it| it.leadership().is_leader);
+        self.leads_meta = shards.get(GroupId::META).is_some_and(|it| it.leadership().is_leader);
         self.used.extend(node_ctx.demands.take());
         self.compacted.clear();
         for led in shards.all().keys().filter_map(|it| LedShard::find(node_ctx, *it)) {

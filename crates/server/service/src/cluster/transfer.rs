@@ -43,7 +43,7 @@ pub async fn transfer(
     let margin = RESPONSE_MARGIN.min(context.remaining() / 10);
     let context = &RequestContext { deadline: context.deadline - margin, ..context.clone() };
     let map = node_ctx.map()?;
-    let owner = group_of(&map, request.shard)?;
+    let owner = group_of(&map, GroupId(request.shard))?;
     let target = target_of(&owner, request.to_node_id)?;
     let shard = node_ctx.engine.shards().get(GroupId(owner.id));
     let reaches_leader = |shard: &Arc<ReplicaHandle>| {
@@ -107,18 +107,19 @@ fn bad_request(field: &str, message: String) -> Failure {
     Failure { field: field.to_owned(), ..Failure::of(Reason::BadRequest, message) }
 }
 
-fn not_transferred(shard: u64, message: String) -> Failure {
-    let failure = Failure { shard, ..Failure::of(Reason::NotTransferred, message) };
+fn not_transferred(shard: GroupId, message: String) -> Failure {
+    let failure = Failure { shard: shard.0, ..Failure::of(Reason::NotTransferred, message) };
     retry_after(failure, 500)
 }
 
 /// Looks up a shard in the map. Shard 0 is the meta group.
-fn group_of(map: &Map, shard: u64) -> Result<MapShard, Failure> {
-    if shard == 0 {
+fn group_of(map: &Map, group: GroupId) -> Result<MapShard, Failure> {
+    let GroupId(shard) = group;
+    if group == GroupId::META {
         let replicas = map.proto().meta_replicas.clone();
         return Ok(MapShard { replicas, ..MapShard::default() });
     }
-    map.shard(GroupId(shard)).cloned().ok_or_else(|| {
+    map.shard(group).cloned().ok_or_else(|| {
         if !map.proto().children_of(shard).is_empty() {
             let message = format!("shard {shard} has been split or merged; see `kvctl shards`");
             return bad_request("shard", message);
@@ -185,7 +186,7 @@ async fn hand_over(
     term: Term,
 ) -> Result<(), Failure> {
     let (group, to) = (shard.group, target.node.0);
-    let failed = |message: String| Err(not_transferred(group.0, message));
+    let failed = |message: String| Err(not_transferred(group, message));
     let Ok(_permit) =
         timeout_at(context.deadline, node_ctx.pinned_leaders.permits.take(None, 1)).await
     else {
@@ -246,7 +247,7 @@ async fn wait_for_step_down(
     }
     let took = started.elapsed().as_millis();
     let reason = format!("node {} did not take over within {took} ms", target.node.0);
-    Err(not_transferred(shard.group.0, still_led(&reason, node_ctx, shard)))
+    Err(not_transferred(shard.group, still_led(&reason, node_ctx, shard)))
 }
 
 fn still_led(why: &str, node_ctx: &NodeContext, shard: &ReplicaHandle) -> String {

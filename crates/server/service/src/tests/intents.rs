@@ -79,7 +79,7 @@ fn commit(node: &Node, id: u8, prepared_at: u64) -> impl Future<Output = u64> + 
 }
 
 async fn until_waiting(node: &Node, count: usize) {
-    until("the requests wait", || node.shared.waits.waiters(SHARD.0).len() == count).await;
+    until("the requests wait", || node.shared.waits.waiters(SHARD).len() == count).await;
 }
 
 fn at(level: ReadLevel) -> Option<ReadOptions> {
@@ -158,7 +158,7 @@ fn a_scan_shows_no_write_without_the_transaction_that_preceded_it() {
             let second = lock(&node, 2, true).await;
             node.put("z", "later".into()).await;
             commit(&node, 1, first).await;
-            let waiters = || node.shared.waits.waiters(SHARD.0);
+            let waiters = || node.shared.waits.waiters(SHARD);
             let has_priority = || waiters().iter().any(|it| it.kind == WaitKind::Transaction);
             until("younger Prepares give way to the scan", has_priority).await;
             commit(&node, 2, second).await

@@ -24,9 +24,8 @@ impl Forward for Role {
     async fn call(&self, _: Channel, _: Request<()>) -> Result<(), Status> {
         match *self {
             Self::Leads => Ok(()),
-            Self::Follows(leader_node_id) => {
-                Err(RequestContext::internal().status(&Failure { leader_node_id, ..not_led(1) }))
-            }
+            Self::Follows(leader_node_id) => Err(RequestContext::internal()
+                .status(&Failure { leader_node_id, ..not_led(GroupId(1)) })),
             Self::Paused => std::future::pending().await,
         }
     }
@@ -34,9 +33,9 @@ impl Forward for Role {
 
 /// Makes a call, gives up on a paused node, and returns the node that was asked.
 async fn ask(node: &Node, role_of: impl Fn(u64) -> Role) -> u64 {
-    let asked = peers::next_hop(&node.shared, 1).expect("a replica").0;
+    let asked = peers::next_hop(&node.shared, GroupId(1)).expect("a replica").0;
     let (context, role) = (RequestContext::internal(), role_of(asked));
-    let call = peers::call(&node.shared, &context, Target::Leader(1), &role);
+    let call = peers::call(&node.shared, &context, Target::Leader(GroupId(1)), &role);
     let _ = tokio::time::timeout(Duration::from_millis(10), call).await;
     asked
 }

@@ -29,7 +29,7 @@ fn report(node: &Node, unreachable: &[u64], active: &[Fault]) {
 }
 
 fn remember_leader(node: &Node, leader: u64) {
-    node.shared.observations.record_response(NodeId(leader), 1, leader);
+    node.shared.observations.record_response(NodeId(leader), GroupId(1), leader);
 }
 
 /// Returns the node that served a read, and the level that it delivered.
@@ -91,9 +91,9 @@ fn slow_replicas_are_tried_after_healthy_ones_and_before_silent_ones() {
         let node = Node::with(9, (1..=3).map(|id| MapNode { id, ..holder("") }).collect(), |_| {});
         for [healthy, slow, silent] in [[1, 2, 3], [3, 2, 1], [2, 1, 3]] {
             report(&node, &[silent], &[Fault::SlowDisk(slow)]);
-            assert_eq!(peers::next_hop(&node.shared, 1), Some(NodeId(healthy)));
+            assert_eq!(peers::next_hop(&node.shared, GroupId(1)), Some(NodeId(healthy)));
             report(&node, &[healthy, silent], &[Fault::SlowDisk(slow)]);
-            assert_eq!(peers::next_hop(&node.shared, 1), Some(NodeId(slow)));
+            assert_eq!(peers::next_hop(&node.shared, GroupId(1)), Some(NodeId(slow)));
         }
         node.stop();
     });

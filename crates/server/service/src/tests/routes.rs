@@ -18,7 +18,9 @@ fn a_new_map_ends_only_the_pauses_that_have_begun() {
     run(|node| async move {
         // After a write, the leadership no longer changes.
         node.put("k", vec![1]).await;
-        let pause = || Box::pin(routing::wait_for_route(&node.shared, 1, Duration::from_secs(600)));
+        let pause = || {
+            Box::pin(routing::wait_for_route(&node.shared, GroupId(1), Duration::from_secs(600)))
+        };
         let mut begun = pause();
         assert!(begun.as_mut().now_or_never().is_none());
         let known = node.shared.map().expect("a map").proto().clone();

@@ -56,7 +56,7 @@ fn a_forwarded_write_with_too_few_copies_stays_applied() {
             holders.push(MapNode { id, ..holder(&address) });
         }
         let proxy = Node::with(9, holders, |_| {});
-        proxy.shared.observations.record_response(NodeId(3), 1, 3);
+        proxy.shared.observations.record_response(NodeId(3), GroupId(1), 3);
         for session in [None, Some(paths::session())] {
             // A large write has its own RPC. The server would fail a Pipeline as a whole.
             let value = vec![0; quorate_raft::SMALL_BYTES as usize + 1].into();

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_raft::GroupId;
 use quorate_txn::{WaitKind, WaitQueues, WaitTicket, key_locks};
 use tokio::time::Instant;
 
@@ -20,7 +21,7 @@ const UNWATCHED_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) struct Cursor {
     waits: Arc<WaitQueues>,
-    shard: u64,
+    shard: GroupId,
     /// Every key before this is deleted, watched, or not before `unwatched`.
     position: Position,
     /// The tickets make younger transactions give way, so that they cannot keep a key alive.
@@ -30,7 +31,7 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    pub fn new(waits: Arc<WaitQueues>, shard: u64) -> Self {
+    pub fn new(waits: Arc<WaitQueues>, shard: GroupId) -> Self {
         let position = Position::before(NEVER);
         Self { waits, shard, position, watched: BTreeMap::new(), unwatched: None }
     }
@@ -107,7 +108,7 @@ mod tests {
 
     /// Returns a cursor at 1,000 that has skipped the keys from 1 to `locked`.
     fn past(locked: u64, now: Instant) -> Cursor {
-        let mut cursor = Cursor::new(Arc::default(), 1);
+        let mut cursor = Cursor::new(Arc::default(), GroupId(1));
         cursor.rewind(Position::before(0));
         cursor.advance(at(1_000), (1..=locked).map(at).collect(), now);
         cursor
@@ -120,16 +121,16 @@ mod tests {
         cursor.revisit(|_| true, now);
         assert_eq!(*cursor.position(), at(1_000));
         cursor.revisit(|key| key != b"2", now);
-        assert_eq!((cursor.position(), cursor.waits.waiters(1).len()), (&at(2), 3));
+        assert_eq!((cursor.position(), cursor.waits.waiters(GroupId(1)).len()), (&at(2), 3));
         cursor.advance(at(1_000), vec![at(3)], now);
-        assert_eq!((cursor.oldest_locked_ms(), cursor.waits.waiters(1).len()), (1, 2));
+        assert_eq!((cursor.oldest_locked_ms(), cursor.waits.waiters(GroupId(1)).len()), (1, 2));
     }
 
     #[test]
     fn locked_keys_beyond_the_limit_are_read_again_later() {
         let now = Instant::now();
         let mut cursor = past(999, now);
-        assert_eq!(cursor.waits.waiters(1).len(), WATCHED_MAX);
+        assert_eq!(cursor.waits.waiters(GroupId(1)).len(), WATCHED_MAX);
         cursor.revisit(|_| true, now);
         assert_eq!(*cursor.position(), at(1_000));
         cursor.revisit(|_| true, now + UNWATCHED_DELAY);
@@ -141,6 +142,6 @@ mod tests {
         let mut cursor = past(999, Instant::now());
         cursor.stop_waiting();
         assert_eq!(*cursor.position(), Position::before(1));
-        assert!(cursor.waits.waiters(1).is_empty());
+        assert!(cursor.waits.waiters(GroupId(1)).is_empty());
     }
 }

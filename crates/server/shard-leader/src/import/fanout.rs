@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::led::failure;
 use quorate_router::outcome::retry_after;
@@ -69,7 +70,7 @@ impl<'a> Fanout<'a> {
         let (node_ctx, since) = (&self.ctx.node_ctx, Instant::now());
         while timeout_at(self.deadline, node_ctx.map_sync.sync(node_ctx, since)).await != Ok(true) {
             let message = "the meta group did not confirm the cluster map";
-            self.pause(0, Failure::of(Reason::NoLeader, message)).await?;
+            self.pause(GroupId::META, Failure::of(Reason::NoLeader, message)).await?;
         }
         Ok(())
     }
@@ -94,13 +95,13 @@ impl<'a> Fanout<'a> {
             results.push((call, result.ok()));
         }
         if let Some((shard, obstacle)) = obstacle {
-            self.pause(shard, obstacle).await?;
+            self.pause(GroupId(shard), obstacle).await?;
         }
         Ok(results)
     }
 
     /// Waits for the next attempt at `shard`, or returns `obstacle` if there is no time for one.
-    async fn pause(&self, shard: u64, obstacle: Failure) -> Result<(), Failure> {
+    async fn pause(&self, shard: GroupId, obstacle: Failure) -> Result<(), Failure> {
         if Instant::now() + RETRY_DELAY >= self.deadline.min(self.last_progress + self.stall_max) {
             return Err(retry_after(obstacle, 100));
         }
@@ -114,7 +115,7 @@ async fn call_leader<C: LeaderCall>(
     call: C,
     deadline: Instant,
 ) -> Result<C::Response, Failure> {
-    let shard = call.shard();
+    let shard = GroupId(call.shard());
     let response = async {
         if ctx.leads(shard) {
             return call.serve(ctx).await;

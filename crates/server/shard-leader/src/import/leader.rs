@@ -40,14 +40,14 @@ impl LeaderCall for ImportShardRequest {
     }
 
     async fn serve(self, ctx: &DataContext) -> Result<ImportShardResponse, Failure> {
-        let (shard, batch) = (self.shard, self.batch.unwrap_or_default());
+        let (shard, batch) = (GroupId(self.shard), self.batch.unwrap_or_default());
         let led = leader_at(ctx, shard, batch.mode_epoch).await?;
         let only_deletes = batch.rows.iter().filter(|row| row.deleted).count() == batch.row_count();
         // An import never uses the memory that is reserved for small writes.
         let bytes = (batch.encoded_len() as u64).max(SMALL_BYTES + 1);
         let (mut until, mut ticket) = (None, None);
         loop {
-            let of_shard = |failure| Failure { shard, ..failure };
+            let of_shard = |failure| Failure { shard: shard.0, ..failure };
             ctx.node_ctx.check_disks(shard, only_deletes).map_err(of_shard)?;
             let room = ctx.node_ctx.wait_for_room(shard, bytes, Instant::now() + CALL_TIMEOUT / 2);
             let room = room.await.map_err(of_shard)?;
@@ -71,7 +71,7 @@ impl LeaderCall for ImportShardRequest {
                     continue;
                 }
             }
-            return Err(Failure { shard, ..rejected(response, false) });
+            return Err(Failure { shard: shard.0, ..rejected(response, false) });
         }
     }
 }
@@ -84,7 +84,7 @@ impl LeaderCall for ConfirmModeRequest {
     async fn serve(self, ctx: &DataContext) -> Result<ConfirmModeResponse, Failure> {
         let Self { shard, mode_epoch, map_epoch } = self;
         ctx.node_ctx.map.observe_epoch(map_epoch);
-        let led = leader_at(ctx, shard, mode_epoch).await?;
+        let led = leader_at(ctx, GroupId(shard), mode_epoch).await?;
         // Unlike a ReadIndex, an entry also follows the writes that were acknowledged early.
         let response = propose(&led, command::tick(Tick::default(), 0)).await?;
         if !matches!(response, CommandResponse::Ticked { .. }) {
@@ -95,7 +95,7 @@ impl LeaderCall for ConfirmModeRequest {
         if watermark.mode.epoch != mode_epoch {
             let cause =
                 format!("was set to {} mode by a later request", watermark.mode.mode.name());
-            return Err(failure(Reason::WrongMode, shard, &cause));
+            return Err(failure(Reason::WrongMode, GroupId(shard), &cause));
         }
         let empty = watermark.scan_conflicts(b"", b"").is_empty()
             && led.shard.reader.status().counts.keys == 0;
@@ -104,9 +104,13 @@ impl LeaderCall for ConfirmModeRequest {
 }
 
 /// Returns the local leader of a shard, once it has reached `mode_epoch`.
-async fn leader_at(ctx: &DataContext, shard: u64, mode_epoch: u64) -> Result<LedShard, Failure> {
+async fn leader_at(
+    ctx: &DataContext,
+    shard: GroupId,
+    mode_epoch: u64,
+) -> Result<LedShard, Failure> {
     let moved = || failure(Reason::NoLeader, shard, "has no leader, or is being split or merged");
-    let led = LedShard::find(&ctx.node_ctx, GroupId(shard)).ok_or_else(moved)?;
+    let led = LedShard::find(&ctx.node_ctx, shard).ok_or_else(moved)?;
     if !led.wait_for(Instant::now() + WAIT_MAX, |now| now.mode.epoch >= mode_epoch).await {
         return Err(failure(Reason::NoLeader, shard, "has not yet changed its mode"));
     }

@@ -43,7 +43,7 @@ pub(crate) async fn purge(
             continue;
         }
         let locks = key_locks(locked.iter().map(|key| (key.clone(), true)));
-        _ticket = Some(led.node_ctx.waits.enter(led.shard.group.0, WaitKind::Expiry, locks));
+        _ticket = Some(led.node_ctx.waits.enter(led.shard.group, WaitKind::Expiry, locks));
         if deleted_keys == 0 {
             let is_free = |now: &Watermark| locked.iter().any(|key| !now.is_locked(key));
             wait_for_intents(led, context, is_free).await?;

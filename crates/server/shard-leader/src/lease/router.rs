@@ -73,9 +73,9 @@ impl Router {
     }
 
     /// Returns the shard that owns a key, or 0 if the keyspace is gone.
-    pub fn owner(&self, keyspace: u32, key: &[u8]) -> u64 {
+    pub fn owner(&self, keyspace: u32, key: &[u8]) -> GroupId {
         let map = self.node_ctx.map.get();
-        map.and_then(|map| Some(map.proto().shard_in(keyspace, key)?.id)).unwrap_or(0)
+        GroupId(map.and_then(|map| Some(map.proto().shard_in(keyspace, key)?.id)).unwrap_or(0))
     }
 }
 
@@ -111,7 +111,7 @@ impl Calls<'_> {
         call: fn(LeaseIds) -> Call,
         retry: Retry,
     ) -> BoxStream<'_, HomeAnswer> {
-        let mut homes: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        let mut homes: BTreeMap<GroupId, Vec<u64>> = BTreeMap::new();
         for id in ids {
             homes.entry(self.home(id)).or_default().push(id);
         }
@@ -121,7 +121,7 @@ impl Calls<'_> {
 
     async fn ask_home(
         &self,
-        home: u64,
+        home: GroupId,
         ids: Vec<u64>,
         call: fn(LeaseIds) -> Call,
         mut retry: Retry,
@@ -142,7 +142,7 @@ impl Calls<'_> {
         stream::iter([(ids, answer)]).boxed()
     }
 
-    fn home(&self, id: u64) -> u64 {
+    fn home(&self, id: u64) -> GroupId {
         self.router.owner(self.keyspace, &home_key(id))
     }
 
@@ -168,7 +168,9 @@ impl Calls<'_> {
             let mut attempts = Vec::new();
             for &MapShard { id, .. } in map.proto().shards_in(self.keyspace) {
                 if !done.contains(&id) {
-                    attempts.push(self.attempt(id, call.clone(), retry).map(move |it| (id, it)));
+                    attempts.push(
+                        self.attempt(GroupId(id), call.clone(), retry).map(move |it| (id, it)),
+                    );
                 }
             }
             let (mut answers, mut failed) =
@@ -191,17 +193,18 @@ impl Calls<'_> {
         retry.pause(&self.router.node_ctx, self.context, failure).await
     }
 
-    async fn attempt(&self, shard: u64, call: Call, retry: Retry) -> Answer {
+    async fn attempt(&self, shard: GroupId, call: Call, retry: Retry) -> Answer {
         let Router { node_ctx, leaders, .. } = self.router;
         let map = node_ctx.map()?;
         if map.proto().keyspace(self.keyspace).is_none_or(|it| it.is_dropping()) {
             return Err(Failure::of(Reason::BadKeyspace, "the keyspace was dropped"));
         }
-        map.shard(GroupId(shard)).ok_or_else(|| not_led(shard))?;
-        let request = CallShardRequest { shard, owner: self.user.0.clone(), call: Some(call) };
+        map.shard(shard).ok_or_else(|| not_led(shard))?;
+        let request =
+            CallShardRequest { shard: shard.0, owner: self.user.0.clone(), call: Some(call) };
         let (started, context) = (Instant::now(), self.context.clone());
         let context = RequestContext { started, hops: 0, own_leases_only: false, ..context };
-        match LedShard::find(node_ctx, GroupId(shard)) {
+        match LedShard::find(node_ctx, shard) {
             Some(led) => Box::pin(leaders.serve(&context, &led, request)).await,
             None => {
                 let call = PeerCall { request, is_first: retry.is_first() };

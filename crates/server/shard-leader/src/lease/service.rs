@@ -142,7 +142,7 @@ impl LeaseShards for LeaseService {
         let request = request.into_inner();
         let answer = match LedShard::find(&router.node_ctx, GroupId(request.shard)) {
             Some(led) => router.leaders.serve(&context, &led, request).await,
-            None => Err(not_led(request.shard)),
+            None => Err(not_led(GroupId(request.shard))),
         };
         answer.map(Response::new).map_err(|it| context.status(&router.node_ctx.complete(it)))
     }

@@ -138,7 +138,7 @@ impl LeaseJobs {
 
     /// Asks each home once for all local shards.
     fn start_checks(&self, shards: &[Arc<Tracked>], passes: &mut Passes) {
-        let mut homes: BTreeMap<(u32, u64), BTreeMap<GroupId, Checks>> = BTreeMap::new();
+        let mut homes: BTreeMap<(u32, GroupId), BTreeMap<GroupId, Checks>> = BTreeMap::new();
         let (now, mut room) = (Instant::now(), POLL_CHECKS_MAX);
         for shard in shards.iter().filter(|shard| shard.led.shard.is_active()) {
             let due = shard.checks.lock().start(now, room.min(ENTRY_LEASES_MAX));

@@ -11,6 +11,7 @@ use quorate_proto::raft::v1::ListIntentsResponse;
 use quorate_proto::v1::{
     ClusterMap, ListTransactionsRequest, PreparedTransaction, TxnIntent, TxnWaiter,
 };
+use quorate_raft::GroupId;
 use quorate_router::node_context::{NodeContext, duration};
 use quorate_state_machine::Holder;
 
@@ -42,14 +43,19 @@ pub(super) fn report(
     let is_selected = |id: &Bytes| filter.id.is_empty() || filter.id == id;
     let (mut shards, mut parts, mut decided) = (Vec::new(), Vec::new(), Vec::new());
     for (keyspace, shard) in selected_shards(map, filter) {
-        let Some(replica) = LocalReplica::find(node_ctx, shard) else { continue };
+        let Some(replica) = LocalReplica::find(node_ctx, GroupId(shard)) else { continue };
         let (leadership, watermark) = (replica.shard.leadership(), replica.shard.watermark());
         // A follower may lag, so it reports only its waiters unless the shard has no leader.
         let covers = leadership.leader.is_none_or(|leader| leader == node_ctx.node)
             && !leadership.is_outside_group();
         shards.extend(leadership.is_leader.then_some(shard));
         let holders = watermark.intents.iter().filter(|it| is_selected(&it.attempt.id));
-        parts.extend(holders.map(|it| Part { keyspace, shard, covers, holder: it.clone() }));
+        parts.extend(holders.map(|it| Part {
+            keyspace,
+            shard: GroupId(shard),
+            covers,
+            holder: it.clone(),
+        }));
         let ids = watermark.decisions.iter().map(|it| it.attempt.id.clone());
         decided.extend(ids.filter(is_selected));
     }
@@ -84,7 +90,7 @@ pub(crate) fn intent_age_ms(holder: &Holder, now_ms: u64) -> u64 {
 /// A transaction's intents in one local replica.
 struct Part<'a> {
     keyspace: &'a str,
-    shard: u64,
+    shard: GroupId,
     /// Whether this replica speaks for the shard.
     covers: bool,
     holder: Arc<Holder>,
@@ -101,7 +107,7 @@ impl Part<'_> {
             coordinator_term: attempt.coordinator_term,
             age: Some(duration(Duration::from_millis(intent_age_ms(&self.holder, now_ms)))),
             committed: false,
-            shards: vec![self.shard],
+            shards: vec![self.shard.0],
             intents: self.intents().take(DETAILS_MAX).collect(),
             intent_count: self.holder.intent_count() as u64,
             waiter_count: waiters.len() as u64,
@@ -110,7 +116,8 @@ impl Part<'_> {
     }
 
     fn intents(&self) -> impl Iterator<Item = TxnIntent> {
-        let intent = |key, range, exclusive| TxnIntent { key, range, exclusive, shard: self.shard };
+        let intent =
+            |key, range, exclusive| TxnIntent { key, range, exclusive, shard: self.shard.0 };
         let keys = self.holder.keys().map(move |(key, writes)| intent(key.clone(), None, writes));
         let ranges = self.holder.ranges().iter().cloned();
         keys.chain(ranges.map(move |range| intent(Bytes::new(), Some(range), false)))

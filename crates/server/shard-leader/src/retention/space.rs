@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_proto::map::voters;
 use quorate_proto::v1::{ClusterMap, DiskLevel, MapReplica};
-use quorate_raft::NodeId;
+use quorate_raft::{GroupId, NodeId};
 use quorate_router::members::MemberHints;
 use tokio::time::Instant;
 
@@ -43,7 +43,13 @@ pub(super) struct DiskLimits {
 
 impl DiskLimits {
     /// Returns the room of a shard that the local node, `leader`, leads.
-    pub fn room(&self, hints: &MemberHints, map: &ClusterMap, leader: NodeId, shard: u64) -> Room {
+    pub fn room(
+        &self,
+        hints: &MemberHints,
+        map: &ClusterMap,
+        leader: NodeId,
+        shard: GroupId,
+    ) -> Room {
         if !hints.has_tight_disk() {
             return Room::default();
         }
@@ -67,7 +73,7 @@ impl DiskLimits {
         let (_, limits) = cached.get_or_insert_with(|| {
             (Instant::now(), map.groups().flat_map(|(_, it)| needed(it, hard)).collect())
         });
-        let replicas = map.replicas_of(shard);
+        let replicas = map.replicas_of(shard.0);
         Room {
             soft: needed(replicas, soft).into_iter().map(|(_, limit)| limit).min(),
             hard: replicas.iter().filter_map(|it| limits.get(&it.node_id).copied()).min(),
@@ -142,7 +148,7 @@ mod tests {
         };
         let shards = vec![MapShard { id: 1, replicas: on([1, 2, 3]), ..Default::default() }];
         let map = ClusterMap { shards, meta_replicas: on(meta), ..Default::default() };
-        DiskLimits::default().room(hints, &map, NodeId(1), 1)
+        DiskLimits::default().room(hints, &map, NodeId(1), GroupId(1))
     }
 
     #[test]

@@ -5,6 +5,7 @@ use crate::keys::Span;
 use crate::merge::Merge;
 use crate::page::{PAGE_BYTES_MIN, Page, Position};
 use crate::token::Bookmark;
+use quorate_raft::GroupId;
 
 #[test]
 fn only_an_ordered_watch_waits_for_other_shards() {
@@ -47,7 +48,7 @@ fn a_page_does_not_divide_a_small_transaction() {
 #[test]
 fn a_new_list_value_is_read_from_the_start_and_survives_an_old_map() {
     let [de, fr] = [(1, range("de/", "de0")), (2, range("fr/", "fr0"))]
-        .map(|(id, keys)| (id, Span::watched(keys)));
+        .map(|(id, keys)| (GroupId(id), Span::watched(keys)));
     let mut merge = Merge::new(Bookmark::after(1), false, u64::MAX);
     merge.horizon = 4;
     merge.set_shards(vec![de.clone()]).unwrap();
@@ -87,7 +88,8 @@ fn an_ordered_watch_at_the_positions_of_an_unordered_one_offers_no_boundary() {
     plain.push(0, page(&[(9, "a")], 9));
     plain.take_events(0, None);
     let bookmark = codec.decode(&plain.token(&codec)).unwrap();
-    let shards: Vec<_> = (0..).zip(bookmark.parts.iter().map(|it| it.0.clone())).collect();
+    let shards: Vec<_> =
+        (0..).map(GroupId).zip(bookmark.parts.iter().map(|it| it.0.clone())).collect();
     for ordered in [false, true] {
         let mut resumed = Merge::new(bookmark.clone(), ordered, u64::MAX);
         resumed.set_shards(shards.clone()).unwrap();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use prost::Message;
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{WatchEvent, WatchResponse};
+use quorate_raft::GroupId;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -100,9 +101,9 @@ impl World {
     }
 
     fn follow_map(&mut self, w: usize) {
-        let watched = |it: &Shard| Some((it.id, it.span.intersection(&self.watched)?));
+        let watched = |it: &Shard| Some((GroupId(it.id), it.span.intersection(&self.watched)?));
         let shards: Vec<_> = self.shards.iter().filter_map(watched).collect();
-        let key = cohort_key(shards.iter().map(|it| it.0).collect(), self.ordered);
+        let key = cohort_key(shards.iter().map(|(id, _)| id.0).collect(), self.ordered);
         self.watchers[w].member = self.cohorts.join(key);
         self.watchers[w].merge.set_shards(shards).unwrap();
     }
@@ -165,7 +166,7 @@ impl World {
     fn read(&mut self, w: usize, i: usize) {
         let (Shard { id, subscriptions, .. }, merge) = (&self.shards[i], &self.watchers[w].merge);
         let (subscription, cursors) = (&subscriptions[w], merge.cursors());
-        let Some(at) = cursors.iter().position(|it| it.shard == *id) else { return };
+        let Some(at) = cursors.iter().position(|it| it.shard == GroupId(*id)) else { return };
         let is_due = subscription.is_ready() || cursors[at].must_read;
         if is_due && merge.wants_page(at, PAGE_BYTES_MIN) {
             let from = cursors[at].read.clone();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_proto::v1::{Reason, WatchRequest};
+use quorate_raft::GroupId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{codec, merge_of, page, range};
@@ -68,7 +69,7 @@ fn a_damaged_token_is_rejected_and_an_edited_one_widens_nothing() {
         edited.extend((xxh3_64(&edited) as u32).to_be_bytes());
         if let Ok(bookmark) = codec.decode(&edited) {
             let mut merge = Merge::new(bookmark, false, u64::MAX);
-            merge.set_shards(vec![(1, watched.clone())]).unwrap();
+            merge.set_shards(vec![(GroupId(1), watched.clone())]).unwrap();
             let (span, _) = codec.decode(&merge.token(&codec)).unwrap().parts.remove(0);
             assert_eq!(span.intersection(&watched), Some(span));
         }
@@ -80,6 +81,9 @@ fn overlapping_spans_cannot_multiply_the_size_of_a_watch() {
     let all = Span::watched(range("", ""));
     let parts = (0..PARTS_MAX as u64).map(|time| (all.clone(), Position::at(time))).collect();
     let mut merge = Merge::new(Bookmark { parts, ..Bookmark::after(0) }, false, u64::MAX);
-    let shards = vec![(1, Span::watched(range("", "m"))), (2, Span::watched(range("m", "")))];
+    let shards = vec![
+        (GroupId(1), Span::watched(range("", "m"))),
+        (GroupId(2), Span::watched(range("m", ""))),
+    ];
     assert_eq!(merge.set_shards(shards).unwrap_err().reason(), Reason::BadToken);
 }

@@ -216,7 +216,7 @@ impl Recovery {
         let local = &self.survivors[&node.0].journals;
         journals::write(&self.unsettled, map, node.0, local, database, path)?;
         let voters = voters_of(&map.meta_replicas);
-        if let Some(init) = replica_init(GroupId(0), &voters, node, ShardSpan::ALL, 1) {
+        if let Some(init) = replica_init(GroupId::META, &voters, node, ShardSpan::ALL, 1) {
             OrphanTree::detach(database, init.group)?;
             let mut meta = ShardStore::create(database, init, budget)?;
             let mut rows = meta.begin(LogId { term: Term(1), index: Index(1) }, 1);

@@ -172,7 +172,7 @@ fn mend_records(database: &Database, dir: &Path) -> Result<Vec<String>> {
 
 /// Returns the map at the end of the meta group's log, if the directory has a readable replica.
 fn map_of_meta_group(database: &Database, dir: &Path) -> Option<ClusterMap> {
-    let (group, budget) = (GroupId(0), DeltaBudget::with_cache(CACHE_BYTES, CACHE_BYTES));
+    let (group, budget) = (GroupId::META, DeltaBudget::with_cache(CACHE_BYTES, CACHE_BYTES));
     let checkpoint =
         ShardReader::of_header(database, group, Arc::new(budget)).ok().and_then(|it| {
             let pin = it.pin_internal();

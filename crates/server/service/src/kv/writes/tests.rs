@@ -14,6 +14,7 @@ use quorate_proto::{
         PutRequest, batch_operation::Action as Asked, condition::Expect,
     },
 };
+use quorate_raft::GroupId;
 use quorate_router::validate::RequestRules;
 use quorate_router::write::{Destination, ValidatedWrite};
 use quorate_state_machine::{
@@ -34,7 +35,8 @@ fn validate<R: WriteRequest + Clone>(
 
 /// The command as it appears in the log.
 fn logged(write: &ValidatedWrite) -> Command {
-    Command::decode(write.clone().encode(3, 4, quorate_proto::version::FEATURE_LEVEL)).unwrap()
+    Command::decode(write.clone().encode(GroupId(3), 4, quorate_proto::version::FEATURE_LEVEL))
+        .unwrap()
 }
 
 fn put() -> PutRequest {
@@ -323,7 +325,7 @@ fn an_encoded_draft_is_what_apply_takes() {
     let batch = batch_of(vec![step_put("k"), increment]);
     let mut writes = [validate(&request, &RULES).unwrap(), validate(&batch, &RULES).unwrap()];
     for (write, index) in writes.iter_mut().zip(1..) {
-        let payload = write.encode(3, 4, 2);
+        let payload = write.encode(GroupId(3), 4, 2);
         // All ones as the id: its birth is the log time of the test.
         let stamp = LogTime(u64::from_be_bytes([1; 8])).0;
         let entry =
@@ -348,7 +350,7 @@ fn no_command_has_a_level_above_the_cluster_version() {
     let request = PutRequest { session: Some(session(1, 0)), ..put() };
     for (cluster_version, level) in [(1, 1), (2, 2), (3, 2)] {
         let mut write = validate(&request, &RULES).unwrap();
-        let command = Command::decode(write.encode(3, 4, cluster_version)).unwrap();
+        let command = Command::decode(write.encode(GroupId(3), 4, cluster_version)).unwrap();
         assert_eq!(command.feature_level, level, "at cluster version {cluster_version}");
         let (Some(session), Some(Action::Write(write))) = (command.session, command.action) else {
             panic!("it is not the write of a session")
@@ -358,7 +360,7 @@ fn no_command_has_a_level_above_the_cluster_version() {
         assert_eq!((of_level_1, of_level_2), (level == 1, level == 2), "{write:?}");
 
         let mut plain = validate(&put(), &RULES).unwrap();
-        let command = Command::decode(plain.encode(3, 4, cluster_version)).unwrap();
+        let command = Command::decode(plain.encode(GroupId(3), 4, cluster_version)).unwrap();
         assert_eq!(command.feature_level, 1);
     }
 }

@@ -40,9 +40,9 @@ impl LeaseCall<'_> {
         if let Some(keyspace) = map.proto().keyspace(led.keyspace()) {
             self.check_quota(keyspace)?;
         }
-        led.node_ctx.check_disks(led.shard.group.0, false)?;
+        led.node_ctx.check_disks(led.shard.group, false)?;
         let _room =
-            led.node_ctx.wait_for_room(led.shard.group.0, 0, context.queue_deadline()).await?;
+            led.node_ctx.wait_for_room(led.shard.group, 0, context.queue_deadline()).await?;
         let LiveLease { id, ttl_ms, principal: owner, .. } = lease;
         let grant = vec![LeaseGrant { id, ttl_ms, owner }];
         let change = LeaseChange { grant, ..LeaseChange::default() };
