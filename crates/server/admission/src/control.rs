@@ -203,7 +203,7 @@ impl ConcurrencyLimiter {
     fn admit(&self, request: &AdmissionRequest) -> Result<AdmissionPermit, Failure> {
         let AdmissionRequest { user, target, is_forwarded, bytes, .. } = *request;
         let (what, RequestTarget { keyspace, key }) = (self.what, target);
-        let flow = Flow { user, keyspace, key, is_forwarded };
+        let flow = Flow { user, keyspace, key, is_forwarded, is_exempt: false };
         let patience = || request.queue_deadline.saturating_duration_since(Instant::now());
         let taken = AdmissionPermit::take(&self.pools, flow, bytes, self.limit(), patience);
         let (permit, in_flight) = taken.map_err(|full| {

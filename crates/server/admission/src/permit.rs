@@ -42,6 +42,8 @@ pub(crate) struct Flow {
     /// A hash of the keyspace's name and the request's first key.
     pub key: u64,
     pub is_forwarded: bool,
+    /// Whether [`LargeLimit`] exempts it.
+    pub is_exempt: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -181,7 +183,7 @@ impl Pools {
     fn check_active(&self, flow: Flow, bytes: u64) -> Result<(), Full> {
         let places = limit_for(bytes, self.places as u64) as usize;
         self.active.check(flow, bytes, places, self.bytes_max)?;
-        if !self.is_large_write(flow, bytes) {
+        if !self.is_large_write(flow, bytes) || flow.is_exempt {
             return Ok(());
         }
         let Pool { total, forwarded, by_keyspace, .. } = &self.active;
@@ -211,7 +213,8 @@ impl Pools {
         let (key, since) = (queue_key(flow, bytes), Instant::now());
         let own = self.queued.by_keyspace.get(&(flow.user, flow.keyspace));
         let ahead = own.map_or(0, |it| it.bytes.large);
-        if self.is_large_write(flow, bytes) && self.large_limit.refuses(ahead, patience) {
+        let is_limited = self.is_large_write(flow, bytes) && !flow.is_exempt;
+        if is_limited && self.large_limit.refuses(ahead, patience) {
             return None;
         }
         let is_open = match self.queues.get(&key).and_then(VecDeque::front) {
@@ -291,8 +294,8 @@ struct Admitted {
     bytes: u64,
     /// Set if the request was queued at first.
     ticket: Option<u64>,
-    /// When a large write runs out of patience.
-    due: Option<Instant>,
+    /// When a large write arrived, and how long it could wait.
+    large: Option<(Instant, Duration)>,
     has_failed: AtomicBool,
     /// The number of its [`Parked`] guards. Locked before `pools`.
     waits: Mutex<usize>,
@@ -303,21 +306,22 @@ impl AdmissionPermit {
     /// of active requests.
     pub(crate) fn take(
         pools: &Arc<Mutex<Pools>>,
-        flow: Flow,
+        mut flow: Flow,
         bytes: u64,
         places: usize,
         patience: impl Fn() -> Duration,
     ) -> Result<(Self, usize), Full> {
         let mut locked = pools.lock();
-        let due = locked.is_large_write(flow, bytes).then(|| {
-            let now = Instant::now();
+        let large = locked.is_large_write(flow, bytes).then(|| {
+            let (now, patience) = (Instant::now(), patience());
             locked.large_limit.advance(now);
             if locked.has_no_large_writes() {
                 locked.large_limit.record_idle(now);
             }
-            now + patience()
+            flow.is_exempt = locked.large_limit.exempts(patience);
+            (now, patience)
         });
-        if std::mem::replace(&mut locked.places, places) < places || due.is_some() {
+        if std::mem::replace(&mut locked.places, places) < places || large.is_some() {
             locked.activate_queued();
         }
         // Whatever fits is activated at once, so a request that fits overtakes none of its queue.
@@ -331,8 +335,15 @@ impl AdmissionPermit {
         let count = locked.active.total.count;
         drop(locked);
         let (pools, waits) = (pools.clone(), Mutex::new(0));
-        let admitted =
-            Admitted { pools, flow, bytes, ticket, due, has_failed: AtomicBool::new(false), waits };
+        let admitted = Admitted {
+            pools,
+            flow,
+            bytes,
+            ticket,
+            large,
+            has_failed: AtomicBool::new(false),
+            waits,
+        };
         Ok((Self { admitted: Arc::new(admitted), activated }, count))
     }
 
@@ -353,9 +364,9 @@ impl Drop for Admitted {
     fn drop(&mut self) {
         let (flow, bytes, pools) = (self.flow, self.bytes, &mut *self.pools.lock());
         let waiter = self.ticket.and_then(|ticket| pools.dequeue(queue_key(flow, bytes), ticket));
-        if let Some(due) = self.due {
+        if let Some((since, patience)) = self.large {
             let has_completed = waiter.is_none() && !*self.has_failed.get_mut();
-            pools.large_limit.record(if has_completed { bytes } else { 0 }, due);
+            pools.large_limit.record(if has_completed { bytes } else { 0 }, since, patience);
         }
         if waiter.is_some() {
             return;

@@ -219,6 +219,20 @@ async fn a_burst_after_an_overload_is_not_refused() {
     assert_eq!(burst.len(), 64);
 }
 
+#[tokio::test(start_paused = true)]
+async fn large_writes_are_limited_only_once_equally_patient_ones_run_late() {
+    let writes = AdmissionControl::new(64 << 20).writes;
+    let admit = |millis| writes.admit(&AdmissionRequest { bytes: 1 << 20, ..request(millis) }).ok();
+    let burst = |millis| Vec::from_iter(std::iter::from_fn(|| admit(millis)).take(64)).len();
+    for (millis, patient_burst_fits) in [(2_000, true), (20_000, false)] {
+        let late = admit(millis);
+        tokio::time::advance(Duration::from_millis(millis)).await;
+        drop(late);
+        assert!(burst(2_000) < 16);
+        assert_eq!(burst(20_000) == 64, patient_burst_fits);
+    }
+}
+
 const FAST: Duration = Duration::from_millis(1);
 
 #[tokio::test(start_paused = true)]

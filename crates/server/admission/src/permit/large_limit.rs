@@ -22,8 +22,16 @@ pub(super) struct LargeLimit {
     /// The bytes completed, decaying with the time constant [`DELAY`].
     completed: f64,
     updated: Option<Instant>,
-    /// When the first and the last write of the current overload ran late.
-    late: Option<(Instant, Instant)>,
+    late: Option<Overload>,
+}
+
+/// The writes that have run late.
+#[derive(Clone, Copy, Debug)]
+struct Overload {
+    first: Instant,
+    last: Instant,
+    /// The longest that one of them could wait.
+    patience: Duration,
 }
 
 impl LargeLimit {
@@ -32,9 +40,15 @@ impl LargeLimit {
     pub fn refuses(&mut self, queued: u64, patience: Duration) -> bool {
         let is_refused = DELAY.mul_f64(queued as f64 / self.bytes_max() as f64) > patience / 2;
         if is_refused {
-            self.record(0, Instant::now());
+            self.record(0, Instant::now(), Duration::ZERO);
         }
         is_refused
+    }
+
+    /// Whether a write can wait much longer than any that has run late. The overload may not be
+    /// one for its caller.
+    pub fn exempts(&self, patience: Duration) -> bool {
+        self.late.is_some_and(|late| patience > 2 * late.patience)
     }
 
     /// The bytes from which further writes must wait, as of the last update.
@@ -45,22 +59,23 @@ impl LargeLimit {
     pub fn advance(&mut self, now: Instant) {
         let elapsed = self.updated.replace(now).map_or(Duration::ZERO, |last| now - last);
         self.completed *= (-elapsed.div_duration_f64(DELAY)).exp();
-        self.late.take_if(|(first, last)| now - *last >= HOLD || now - *first >= EPISODE_MAX);
+        self.late.take_if(|it| now - it.last >= HOLD || now - it.first >= EPISODE_MAX);
     }
 
     /// Notes that no large write is in flight. Unless some have only just run late, the overload
     /// has then ended, and a burst that follows must not prolong the limit with its own refusals.
     pub fn record_idle(&mut self, now: Instant) {
-        self.late.take_if(|(_, last)| now - *last >= DELAY);
+        self.late.take_if(|it| now - it.last >= DELAY);
     }
 
-    /// Records the end of a write that was due by `due`. One that did not complete has no bytes.
-    pub fn record(&mut self, bytes: u64, due: Instant) {
+    /// Records the end of a write that arrived at `since`. One that did not complete has no bytes.
+    pub fn record(&mut self, bytes: u64, since: Instant, patience: Duration) {
         let now = Instant::now();
         self.advance(now);
         self.completed += bytes as f64;
-        if now >= due {
-            self.late.get_or_insert((now, now)).1 = now;
+        if now >= since + patience {
+            let late = self.late.get_or_insert(Overload { first: now, last: now, patience });
+            (late.last, late.patience) = (now, late.patience.max(patience));
         }
     }
 }
