@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use quorate_proto::v1::keyspaces_client::KeyspacesClient;
 use quorate_proto::v1::{
     AcceptTimeRequest, AcceptTimeResponse, ClusterHealth, Feature, GetInfoRequest,
@@ -165,7 +166,16 @@ fn require_features(request: &mut AdminRequest) {
     }
 }
 
-async fn send(
+/// Boxed, so that the calls of all these methods are compiled only in this crate.
+fn send(
+    channel: Channel,
+    request: AdminRequest,
+    time: Duration,
+) -> BoxFuture<'static, Result<Response<Option<ShapeReport>>, Status>> {
+    Box::pin(call_method(channel, request, time))
+}
+
+async fn call_method(
     channel: Channel,
     request: AdminRequest,
     time: Duration,

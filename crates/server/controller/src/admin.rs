@@ -157,6 +157,7 @@ async fn forward(
 
 struct PeerOrder<'a>(&'a OrderRequest);
 
+#[tonic::async_trait]
 impl Forward for PeerOrder<'_> {
     type Response = OrderResponse;
     const ON_LOSS: LostResponse = LostResponse::Write;

@@ -30,6 +30,7 @@ use crate::time;
 /// How long a request waits for the ceiling to rise.
 const CEILING_WAIT_MS: u64 = 1_000;
 
+#[tonic::async_trait]
 impl Forward for CloseTimeRequest {
     type Response = CloseTimeResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;

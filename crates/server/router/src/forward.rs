@@ -4,6 +4,7 @@ mod crdt;
 mod requests;
 mod steps;
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_proto::limits::{DECODE_BYTES_MAX, TIMEOUT_MAX};
@@ -54,6 +55,7 @@ pub enum LostResponse {
 }
 
 /// A request with a single response that another node can serve.
+#[tonic::async_trait]
 pub trait Forward: Sync {
     /// The response.
     type Response: Send;
@@ -114,12 +116,9 @@ pub trait Forward: Sync {
         None
     }
 
-    /// Sends the request as a separate RPC, with the metadata of `head`.
-    fn call(
-        &self,
-        channel: Channel,
-        head: Request<()>,
-    ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+    /// Sends the request as a separate RPC, with the metadata of `head`. Its future is boxed, so
+    /// that it is not compiled again in each crate that sends the request.
+    async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status>;
 }
 
 pub(crate) fn kv(channel: Channel) -> KvClient<Channel> {
@@ -169,6 +168,19 @@ impl<T> Forwarded<T> {
     }
 }
 
+/// A result without a response. Code that returns it is compiled once for all kinds of request.
+type Unserved = Forwarded<Infallible>;
+
+impl Unserved {
+    fn cast<T>(self) -> Forwarded<T> {
+        match self {
+            Self::Failed(failure) => Forwarded::Failed(failure),
+            Self::Lost(failure) => Forwarded::Lost(failure),
+            Self::NotSent(failure) => Forwarded::NotSent(failure),
+        }
+    }
+}
+
 /// Whether the failure means that its node is not serving, although others may be.
 pub fn is_not_serving(failure: &Failure) -> bool {
     matches!(failure.reason(), Reason::Starting | Reason::Draining | Reason::StorageFailed)
@@ -201,34 +213,46 @@ pub(crate) async fn send<R: Forward>(
 async fn send_separately<R: Forward>(
     connections: &Connections,
     context: &RequestContext,
-    Hop { node, address, relay_to_leader_of }: Hop<'_>,
+    hop: Hop<'_>,
     message: &R,
 ) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
-    let mut request = Request::new(());
-    let metadata = request.metadata_mut();
-    let (channel, stream) =
-        connections.stream(node, address, message.pool(), metadata).map_err(Forwarded::NotSent)?;
-    context.forward_into(metadata).map_err(Forwarded::Failed)?;
-    if let Some(shard) = relay_to_leader_of {
-        metadata.insert(RELAY_HEADER, shard.0.into());
-    }
-    let left = context.remaining();
-    request.set_timeout(left);
-    context.record_stage("forwarded");
+    let (channel, stream, head) =
+        open_rpc(connections, context, hop, message.pool()).map_err(Unserved::cast)?;
     // Also enforce the timeout locally, because a paused node never responds.
-    Ok(match tokio::time::timeout(left, message.call(channel, request)).await {
+    let result = tokio::time::timeout_at(context.deadline, message.call(channel, head)).await;
+    Ok(match result {
         Ok(Ok(response)) => match R::failure(&response) {
             Some(failure) => Forwarded::of_failure(failure.clone()),
             None => Forwarded::Ok(R::with_stream(response, stream)),
         },
         Ok(Err(status)) => {
             if is_unsent(&status) {
-                connections.record_unopened(node, &stream);
+                connections.record_unopened(hop.node, &stream);
             }
-            classify_status::<R>(node, &status)
+            classify_status(R::ON_LOSS, hop.node, &status).cast()
         }
-        Err(_) => Forwarded::Lost(lost(R::ON_LOSS, true, node, "deadline exceeded")),
+        Err(_) => Forwarded::Lost(lost(R::ON_LOSS, true, hop.node, "deadline exceeded")),
     })
+}
+
+/// Takes a stream for a separate RPC, and builds the request's metadata.
+fn open_rpc(
+    connections: &Connections,
+    context: &RequestContext,
+    Hop { node, address, relay_to_leader_of }: Hop<'_>,
+    pool: Pool,
+) -> Result<(Channel, StreamGuard, Request<()>), Unserved> {
+    let mut head = Request::new(());
+    let metadata = head.metadata_mut();
+    let (channel, stream) =
+        connections.stream(node, address, pool, metadata).map_err(Unserved::NotSent)?;
+    context.forward_into(metadata).map_err(Unserved::Failed)?;
+    if let Some(shard) = relay_to_leader_of {
+        metadata.insert(RELAY_HEADER, shard.0.into());
+    }
+    head.set_timeout(context.remaining());
+    context.record_stage("forwarded");
+    Ok((channel, stream, head))
 }
 
 /// Sends a request on the Pipeline to a node, after those already sent.
@@ -293,7 +317,7 @@ fn stream_rejected<T>(node: NodeId, status: &Status) -> Forwarded<T> {
     }
 }
 
-fn classify_status<R: Forward>(node: NodeId, status: &Status) -> Forwarded<R::Response> {
+fn classify_status(on_loss: LostResponse, node: NodeId, status: &Status) -> Unserved {
     if let Some((failure, _)) = Failure::from_details(status.details()) {
         return Forwarded::of_failure(failure);
     }
@@ -307,7 +331,7 @@ fn classify_status<R: Forward>(node: NodeId, status: &Status) -> Forwarded<R::Re
         return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
     }
     let timed_out = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
-    Forwarded::Lost(lost(R::ON_LOSS, timed_out, node, status.message()))
+    Forwarded::Lost(lost(on_loss, timed_out, node, status.message()))
 }
 
 pub(crate) fn lost(loss: LostResponse, timed_out: bool, node: NodeId, why: &str) -> Failure {
@@ -377,7 +401,7 @@ mod tests {
     #[tokio::test]
     async fn a_write_that_a_node_does_not_take_from_this_one_was_not_sent() {
         let refused = Status::unauthenticated("it has not proved the secret");
-        let Forwarded::NotSent(failure) = classify_status::<ValidatedWrite>(NodeId(2), &refused)
+        let Forwarded::NotSent(failure) = classify_status(LostResponse::Write, NodeId(2), &refused)
         else {
             panic!("another replica may be asked");
         };

@@ -82,6 +82,7 @@ struct CurrentMap {
     newer_than: u64,
 }
 
+#[tonic::async_trait]
 impl Forward for CurrentMap {
     type Response = GetMapResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;

@@ -52,7 +52,7 @@ impl Store {
         // Not a choice between two futures, which would copy the whole of the larger one.
         async move {
             if !is_plain {
-                return boxed(|| self.resolve_and_propose(context, command)).await;
+                return self.resolve_and_propose(context, command).await;
             }
             let mut validated =
                 ValidatedWrite::new(command, Destination::default(), &self.node_ctx.rules)?;
@@ -60,17 +60,23 @@ impl Store {
         }
     }
 
-    async fn resolve_and_propose(
-        &self,
-        context: &RequestContext,
+    /// Like [`Self::propose`], without its fast path, which is compiled in each calling crate.
+    ///
+    /// # Errors
+    /// The failure's outcome says whether this attempt may have been applied.
+    pub fn resolve_and_propose<'a>(
+        &'a self,
+        context: &'a RequestContext,
         mut command: WriteCommand,
-    ) -> Result<WriteOutput, Failure> {
-        let destination = command.resolve(&self.node_ctx, context).await?;
-        let mut validated = ValidatedWrite::new(command, destination, &self.node_ctx.rules)?;
-        if validated.options().guards.is_some() {
-            return Box::pin(txn::guarded_write(&self.node_ctx, context, validated)).await;
-        }
-        write::write(&self.node_ctx, context, &mut validated).await
+    ) -> BoxFuture<'a, Result<WriteOutput, Failure>> {
+        boxed(|| async move {
+            let destination = command.resolve(&self.node_ctx, context).await?;
+            let mut validated = ValidatedWrite::new(command, destination, &self.node_ctx.rules)?;
+            if validated.options().guards.is_some() {
+                return Box::pin(txn::guarded_write(&self.node_ctx, context, validated)).await;
+            }
+            write::write(&self.node_ctx, context, &mut validated).await
+        })
     }
 
     /// Executes a transaction over any keys of one keyspace.
@@ -96,27 +102,35 @@ impl Store {
         context: &RequestContext,
         request: &GetRequest,
     ) -> impl Future<Output = Result<GetResponse, Failure>> + Send {
-        let is_snapshot = request.read.as_ref().is_some_and(|it| it.level() == ReadLevel::Snapshot);
+        let is_snapshot = is_snapshot(request);
         async move {
             match is_snapshot {
-                true => Box::pin(self.read_snapshot(context, request.clone())).await,
+                true => self.resolve_and_read(context, request.clone()).await,
                 false => read::get(&self.node_ctx, context, request).await,
             }
         }
     }
 
-    async fn read_snapshot(
-        &self,
-        context: &RequestContext,
+    /// Like [`Self::read`], without its fast path, which is compiled in each calling crate.
+    ///
+    /// # Errors
+    /// The request is invalid, or no replica can serve that level before the deadline.
+    pub fn resolve_and_read<'a>(
+        &'a self,
+        context: &'a RequestContext,
         mut request: GetRequest,
-    ) -> Result<GetResponse, Failure> {
-        check_key("key", &request.key)?;
-        let (node_ctx, scope) =
-            (&self.node_ctx, CutScope::Keys(std::slice::from_ref(&request.key)));
-        let id =
-            keyspace::resolve(node_ctx, context, &request.keyspace, request.route.as_ref()).await?;
-        cut::fix_level(node_ctx, context, id, scope, &mut request.read).await?;
-        read::get(node_ctx, context, &request).await
+    ) -> BoxFuture<'a, Result<GetResponse, Failure>> {
+        Box::pin(async move {
+            let node_ctx = &self.node_ctx;
+            if is_snapshot(&request) {
+                check_key("key", &request.key)?;
+                let scope = CutScope::Keys(std::slice::from_ref(&request.key));
+                let route = request.route.as_ref();
+                let id = keyspace::resolve(node_ctx, context, &request.keyspace, route).await?;
+                cut::fix_level(node_ctx, context, id, scope, &mut request.read).await?;
+            }
+            read::get(node_ctx, context, &request).await
+        })
     }
 
     /// Reads keys from any shards, and returns the results in request order.
@@ -159,4 +173,8 @@ impl Store {
     > {
         Box::pin(async move { scan::scan(&self.node_ctx, context, request, only_shard).await })
     }
+}
+
+fn is_snapshot(request: &GetRequest) -> bool {
+    request.read.as_ref().is_some_and(|it| it.level() == ReadLevel::Snapshot)
 }

@@ -96,6 +96,7 @@ fn is_temporary(failure: &Failure) -> bool {
 
 struct PeerRead<'a>(&'a ReadChangesRequest);
 
+#[tonic::async_trait]
 impl Forward for PeerRead<'_> {
     type Response = ReadChangesResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;

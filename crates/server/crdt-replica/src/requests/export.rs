@@ -262,6 +262,7 @@ fn with_result(pages: Pages, task: JoinHandle<Result<(), Failure>>) -> Pages {
 
 struct RemoteExport(ExportCrdtRequest);
 
+#[tonic::async_trait]
 impl Forward for RemoteExport {
     type Response = Pages;
     const ON_LOSS: LostResponse = LostResponse::Read;

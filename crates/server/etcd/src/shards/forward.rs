@@ -43,6 +43,7 @@ fn client(channel: Channel) -> EtcdShardClient<Channel> {
 
 pub(super) struct PeerRead<'r>(pub &'r ReadEtcdRequest);
 
+#[tonic::async_trait]
 impl Forward for PeerRead<'_> {
     type Response = ReadEtcdResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
@@ -63,6 +64,7 @@ impl Forward for PeerRead<'_> {
 
 pub(super) struct PeerUrls<'k>(pub &'k str);
 
+#[tonic::async_trait]
 impl Forward for PeerUrls<'_> {
     type Response = GetEtcdUrlResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
@@ -75,6 +77,7 @@ impl Forward for PeerUrls<'_> {
 
 pub(super) struct PeerHold(pub HoldEtcdHistoryRequest);
 
+#[tonic::async_trait]
 impl Forward for PeerHold {
     type Response = HoldEtcdHistoryResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
@@ -87,6 +90,7 @@ impl Forward for PeerHold {
 /// The request is moved into the only call that it gets.
 struct PeerWrite(Mutex<WriteEtcdRequest>);
 
+#[tonic::async_trait]
 impl Forward for PeerWrite {
     type Response = WriteEtcdResponse;
     const ON_LOSS: LostResponse = LostResponse::Write;

@@ -13,6 +13,7 @@ use crate::connections::Pool;
 macro_rules! forwarded {
     ($($function:ident($request:ident) -> $response:ident, $loss:ident,
         |$it:ident| $may_wait:expr;)+) => {$(
+        #[tonic::async_trait]
         impl Forward for wire::$request {
             type Response = wire::$response;
             const ON_LOSS: LostResponse = LostResponse::$loss;

@@ -17,6 +17,7 @@ use crate::connections::Pool;
 /// client is better off trying another node.
 pub const LEADER_TIMEOUT: Duration = Duration::from_millis(2_400);
 
+#[tonic::async_trait]
 impl Forward for GetRequest {
     type Response = GetResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
@@ -40,6 +41,7 @@ impl Forward for GetRequest {
 
 /// The keys must be in one shard. The response is a single message with the receipt and the results
 /// for a prefix of the keys; the caller requests the rest when it needs them.
+#[tonic::async_trait]
 impl Forward for MultiGetRequest {
     type Response = MultiGetResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
@@ -64,6 +66,7 @@ impl Forward for MultiGetRequest {
     }
 }
 
+#[tonic::async_trait]
 impl Forward for TransferLeaderRequest {
     type Response = TransferLeaderResponse;
     const ON_LOSS: LostResponse = LostResponse::Transfer;

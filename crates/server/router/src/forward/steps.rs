@@ -17,6 +17,7 @@ use crate::connections::Pool;
 macro_rules! steps {
     ($($client:ident.$function:ident($request:ident) -> $response:ident, $loss:ident, $pool:ident,
         |$it:ident| $failure:expr;)+) => {$(
+        #[tonic::async_trait]
         impl Forward for wire::$request {
             type Response = wire::$response;
             const ON_LOSS: LostResponse = LostResponse::$loss;

@@ -51,6 +51,7 @@ struct ShardScan<'a> {
     context: &'a RequestContext,
 }
 
+#[tonic::async_trait]
 impl Forward for ShardScan<'_> {
     type Response = ResponseStream<ScanResponse>;
     const ON_LOSS: LostResponse = LostResponse::Read;

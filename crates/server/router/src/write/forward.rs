@@ -183,6 +183,7 @@ macro_rules! from_single_key {
     };
 }
 
+#[tonic::async_trait]
 impl Forward for ValidatedWrite {
     type Response = WriteOutput;
     const ON_LOSS: LostResponse = LostResponse::Write;

@@ -174,6 +174,7 @@ pub(super) async fn swap_local(
 
 struct PeerRead<'a>(&'a ReadRecordRequest);
 
+#[tonic::async_trait]
 impl Forward for PeerRead<'_> {
     type Response = ReadRecordResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
@@ -201,6 +202,7 @@ impl Forward for PeerRead<'_> {
 
 struct PeerSwap<'a>(&'a SwapRecordRequest);
 
+#[tonic::async_trait]
 impl Forward for PeerSwap<'_> {
     type Response = SwapRecordResponse;
     const ON_LOSS: LostResponse = LostResponse::Write;

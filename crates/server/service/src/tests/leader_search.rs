@@ -17,6 +17,7 @@ enum Role {
     Paused,
 }
 
+#[tonic::async_trait]
 impl Forward for Role {
     type Response = ();
     const ON_LOSS: LostResponse = LostResponse::Step;

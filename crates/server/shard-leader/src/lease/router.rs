@@ -142,7 +142,7 @@ impl Calls<'_> {
         stream::iter([(ids, answer)]).boxed()
     }
 
-    fn home(&self, id: u64) -> GroupId {
+    pub fn home(&self, id: u64) -> GroupId {
         self.router.owner(self.keyspace, &home_key(id))
     }
 
@@ -221,6 +221,7 @@ struct PeerCall {
     is_first: bool,
 }
 
+#[tonic::async_trait]
 impl Forward for PeerCall {
     type Response = CallShardResponse;
     const ON_LOSS: LostResponse = LostResponse::Read;
