@@ -18,6 +18,7 @@ use leases::LeaseCall;
 use crate::lease::metrics::LeaseMetrics;
 pub(crate) use leases::{PAGE_ITEMS, trim_keys};
 use locks::LockCall;
+pub(crate) use waits::LONG_WAIT;
 use waits::LockWaits;
 
 /// What the leaders on this node share.

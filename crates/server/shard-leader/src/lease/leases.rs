@@ -20,8 +20,10 @@ use quorate_proto::v1::{
 use quorate_router::context::RequestContext;
 use quorate_router::keyspace;
 use quorate_router::node_context::duration;
+use quorate_router::peers::is_impaired;
+use quorate_router::read::from_disk;
 use quorate_router::validate::{invalid, over_limit};
-use quorate_state_machine::leases::home_key;
+use quorate_state_machine::leases::{self, Lease, home_key};
 use quorate_state_machine::wrong_mode;
 use tokio::time::{Instant, timeout_at};
 
@@ -206,6 +208,27 @@ pub(crate) async fn find_usable(calls: &Calls<'_>, lease_id: u64) -> Result<Live
     let lease = calls.live_leases(vec![lease_id]).await?.pop().ok_or_else(|| ended().failure())?;
     calls.user.check(&lease)?;
     Ok(lease)
+}
+
+/// Like [`find_usable`], but asks no other node if the local replica has the lease as alive. The
+/// lease may therefore have ended a moment ago.
+pub(crate) async fn check_recently_usable(calls: &Calls<'_>, lease_id: u64) -> Result<(), Failure> {
+    match read_locally(calls, lease_id).await {
+        Some(lease) => calls.user.check(&lease),
+        None => find_usable(calls, lease_id).await.map(drop),
+    }
+}
+
+async fn read_locally(calls: &Calls<'_>, id: u64) -> Option<LiveLease> {
+    let (node_ctx, keyspace) = (&calls.router.node_ctx, calls.keyspace);
+    let home = node_ctx.engine.shards().get(calls.home(id))?;
+    if !home.is_serving() || is_impaired(node_ctx, &home, home.leadership()) {
+        return None;
+    }
+    let read = move || leases::get(&home.reader.pin_internal(), keyspace, id);
+    let row = from_disk(calls.context, &node_ctx.read_threads, read).await.ok()?.ok()?;
+    let Lease { ttl_ms, owner: principal, .. } = row.filter(Lease::is_alive)?;
+    Some(LiveLease { id, ttl_ms, principal, ..LiveLease::default() })
 }
 
 pub(crate) fn check_id(field: &str, id: u64) -> Result<u64, Failure> {

@@ -17,7 +17,8 @@ use quorate_router::validate::{check_key, check_value, invalid};
 use quorate_router::write::{WriteCommand, WriteGuards};
 use tokio::time::Instant;
 
-use crate::lease::leases::{check_id, find_usable};
+use crate::lease::leader::LONG_WAIT;
+use crate::lease::leases::{check_id, check_recently_usable, find_usable};
 use crate::lease::router::Router;
 
 /// The longest wait in one call to the leader. Between calls, a waiter notices that its lease has
@@ -43,6 +44,10 @@ impl Wait {
         self.0.map(|until| duration(SLICE.min(until.saturating_duration_since(Instant::now()))))
     }
 
+    fn is_long(&self) -> bool {
+        self.0.is_some_and(|until| until >= Instant::now() + LONG_WAIT)
+    }
+
     fn is_over(&self) -> bool {
         self.0.is_none_or(|until| Instant::now() >= until)
     }
@@ -62,7 +67,12 @@ pub(crate) async fn acquire(
         let slice = AcquireLockRequest { wait: wait.next_slice(), ..request.clone() };
         (&request.key, Call::Acquire(slice))
     };
-    find_usable(&calls, lease).await?;
+    // Most waiters of an overloaded lock never get it, so they must cost little. A long wait may
+    // outlast its lease anyway.
+    match wait.is_long() {
+        true => check_recently_usable(&calls, lease).await?,
+        false => drop(find_usable(&calls, lease).await?),
+    }
     loop {
         let lock = until_drain(router, calls.to_key(next)).await?.lock.unwrap_or_default();
         if !lock.acquired && wait.is_over() {
@@ -90,7 +100,7 @@ pub(crate) async fn release(
     let mut delete =
         WriteCommand::batch(vec![CommandOperation { key, kind, ..Default::default() }]);
     (delete.options.keyspace, delete.options.guards) = (keyspace, guards);
-    match Store::new(router.node_ctx.clone()).propose(context, delete).await {
+    match Store::new(router.node_ctx.clone()).resolve_and_propose(context, delete).await {
         Ok(_) => Ok(ReleaseLockResponse { released: true }),
         Err(failure) if failure.reason() == Reason::Fenced => Ok(ReleaseLockResponse::default()),
         Err(failure) => Err(failure),

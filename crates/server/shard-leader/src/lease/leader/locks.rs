@@ -20,7 +20,7 @@ use quorate_router::write::{WriteCommand, WriteGuards, WriteOutput};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::waits::{LockState, LockWaits, Subscription, applied_record};
+use super::waits::{LockState, LockWaits, Subscription, applied_record, end_of_wait};
 use crate::lease::metrics::Counts;
 
 /// A smaller bound on staleness is rarely met without asking a quorum.
@@ -84,8 +84,7 @@ impl LockCall<'_> {
     }
 
     fn end_of(&self, wait: Option<prost_types::Duration>) -> Instant {
-        Instant::now()
-            + wait.and_then(non_negative).unwrap_or_default().min(self.context.remaining())
+        end_of_wait(wait.and_then(non_negative).unwrap_or_default()).min(self.context.deadline)
     }
 
     /// Returns the revision and the lease of the key as this replica has applied it.
@@ -117,9 +116,11 @@ impl LockCall<'_> {
             ..ReadOptions::default()
         });
         let get = GetRequest { key, keyspace, route, read, ..GetRequest::default() };
-        let key = store.read(&context, &get).await.map_err(|failure| match failure.reason() {
-            Reason::TooStale => self.led.deposed(),
-            _ => failure,
+        let key = store.resolve_and_read(&context, get).await.map_err(|failure| {
+            match failure.reason() {
+                Reason::TooStale => self.led.deposed(),
+                _ => failure,
+            }
         })?;
         let fence = key.create_revision.max(key.takeover_revision);
         let GetResponse { found, value, revision, lease_id, log_time, .. } = key;
@@ -143,7 +144,7 @@ impl LockCall<'_> {
         }]);
         put.options.guards = WriteGuards::of([lease_id], Bytes::new(), 0);
         (put.options.keyspace, put.options.route) = (keyspace, route);
-        let (revision, log_time) = match store.propose(&context, put).await? {
+        let (revision, log_time) = match store.resolve_and_propose(&context, put).await? {
             WriteOutput::Operations(done) if done.applied => (done.revision, done.log_time),
             _ => return Ok(None),
         };

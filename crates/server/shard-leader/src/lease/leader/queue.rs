@@ -1,6 +1,6 @@
 //! The order in which waiters get a lock. It affects only fairness: apply decides who holds it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +21,8 @@ pub(super) struct Queue {
     numbers: BTreeMap<u64, u64>,
     /// Keyed by a number that grows in order of arrival.
     places: BTreeMap<u64, Place>,
+    /// The numbers of the places that have calls. Under overload, hundreds ahead of them have none.
+    present: BTreeSet<u64>,
     skips_absent_until: Option<Instant>,
 }
 
@@ -45,6 +47,7 @@ impl Queue {
         let new = || Place { lease, calls: 0, kept_until: now, wake: Arc::default() };
         let place = self.places.entry(number).or_insert_with(new);
         place.calls += 1;
+        self.present.insert(number);
         place.wake.clone()
     }
 
@@ -53,6 +56,9 @@ impl Queue {
         let Some(&number) = self.numbers.get(&lease) else { return };
         let Some(place) = self.places.get_mut(&number) else { return };
         place.calls -= 1;
+        if place.calls == 0 {
+            self.present.remove(&number);
+        }
         place.kept_until = if may_return { now + LINGER } else { now };
         if !place.is_taken(now) {
             self.numbers.remove(&lease);
@@ -66,8 +72,10 @@ impl Queue {
     }
 
     fn first(&self, at: Instant) -> Option<&Place> {
-        let skips_absent = self.skips_absent_until.is_some_and(|until| at < until);
-        self.places.values().find(|it| if skips_absent { it.calls > 0 } else { it.is_taken(at) })
+        if self.skips_absent_until.is_some_and(|until| at < until) {
+            return self.places.get(self.present.first()?);
+        }
+        self.places.values().find(|it| it.is_taken(at))
     }
 
     /// Wakes only the calls that may take the lock, so that a long queue does not slow it down.
@@ -132,7 +140,7 @@ mod tests {
     #[test]
     fn waiters_that_give_up_do_not_keep_an_overloaded_lock_free() {
         let ((mut queue, start), mut taken) = (queue_of(&[]), 0);
-        let mut waiting = std::collections::BTreeSet::new();
+        let mut waiting = BTreeSet::new();
         for step in 0..200 {
             let now = start + Duration::from_millis(100 * step);
             for lease in 5 * step..5 * (step + 1) {
@@ -170,6 +178,6 @@ mod tests {
         queue.leave(9, false, now);
         assert!(queue.is_first(3, now));
         queue.leave(3, false, now);
-        assert!(queue.is_empty() && queue.numbers.is_empty());
+        assert!(queue.is_empty() && queue.numbers.is_empty() && queue.present.is_empty());
     }
 }

@@ -4,7 +4,7 @@
 //! shard therefore rereads the awaited keys after the shard has applied something.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +30,12 @@ const PAUSE_FACTOR: u32 = 10;
 
 /// A round over this many locks is too short for a pause, which would delay each handover.
 const UNPACED_LOCKS_MAX: usize = 8;
+
+/// From this length, a wait gives up some precision to save work.
+pub(crate) const LONG_WAIT: Duration = Duration::from_millis(500);
+
+/// Long waits end at multiples of this, so that their responses share wake-ups and packets.
+const WAIT_STEP: Duration = Duration::from_millis(40);
 
 /// The waiters of a lock that are listed.
 const LISTED_MAX: usize = 16;
@@ -142,6 +148,17 @@ impl LockWaits {
     }
 }
 
+/// Returns when a wait that starts now ends, which is never early.
+pub(super) fn end_of_wait(wait: Duration) -> Instant {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let (origin, end) = (*ORIGIN, Instant::now() + wait);
+    if wait < LONG_WAIT {
+        return end;
+    }
+    let into_step = (end - origin).as_nanos() % WAIT_STEP.as_nanos();
+    end + WAIT_STEP - Duration::from_nanos(into_step as u64)
+}
+
 /// Reads a lock's key without confirming the leadership.
 pub(super) async fn applied_record(
     led: &LedShard,
@@ -182,5 +199,25 @@ impl Subscription {
     pub async fn wait(&mut self, until: Instant, known: u64) {
         let changed = self.changes.wait_for(|it| it.is_closed || it.revision != known);
         let _ = timeout_at(until, changed).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn long_waits_end_together_and_never_early() {
+        let now = Instant::now();
+        assert_eq!(end_of_wait(LONG_WAIT / 2), now + LONG_WAIT / 2);
+        let mut ends = BTreeSet::new();
+        for wait in (0..400).map(|millis| 4 * LONG_WAIT + Duration::from_millis(millis)) {
+            let end = end_of_wait(wait);
+            assert!((now + wait..=now + wait + WAIT_STEP).contains(&end));
+            ends.insert(end);
+        }
+        assert!(ends.len() <= 11, "{}", ends.len());
     }
 }
