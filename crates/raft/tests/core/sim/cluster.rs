@@ -88,6 +88,8 @@ pub struct Cluster {
     pub(super) slots: BTreeMap<(usize, usize, u8), (u64, u64)>,
     /// When the last message arrives that was sent, by sender, receiver and connection.
     pub(super) arrivals: BTreeMap<(usize, usize, bool), u64>,
+    /// When each link of limited bandwidth has sent its queue, by sender and receiver.
+    pub(super) busy_until: BTreeMap<(usize, usize), u64>,
     /// The newest replication session that a leader has named, by its node and the follower.
     pub(super) sessions: BTreeMap<(usize, ReplicaId), ReplicationSession>,
     /// Whether an append was damaged.
@@ -143,6 +145,7 @@ impl Cluster {
             sequence: 0,
             slots: BTreeMap::new(),
             arrivals: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
             sessions: BTreeMap::new(),
             damages: false,
             reads: BTreeMap::new(),
@@ -437,6 +440,7 @@ impl Cluster {
     pub fn heal(&mut self) {
         self.weather = Weather::FINE;
         self.hurried_until = 0;
+        self.busy_until.clear();
         self.reconnect();
         for node in 0..self.size() {
             self.nodes[node].paused_until = 0;

@@ -3,22 +3,22 @@
 
 use quorate_raft::invariants::Mark;
 use quorate_raft::{
-    Envelope, GroupId, Liveness, Message, NodeId, Raft, Replica, ReplicaId, RoleKind, Term,
+    Entry, Envelope, GroupId, Liveness, Message, NodeId, Raft, Replica, ReplicaId, RoleKind, Term,
 };
 
 use super::cluster::Cluster;
 use super::driver::Event;
 use super::situations::Situation;
-use super::weather::{Bug, STRAY};
+use super::weather::{Bug, QUEUE_TICKS, STRAY};
 
 impl Cluster {
     pub(super) fn send(&mut self, node: usize, envelope: &Envelope) {
         self.oracle.sent(&self.disks[node], envelope);
         self.traffic.messages += 1;
-        if let Message::Append { entries, .. } = &envelope.message {
-            let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
-            self.traffic.payload_bytes += bytes as u64;
-        }
+        let entries = match &envelope.message {
+            Message::Append { entries, .. } => entries.as_slice(),
+            _ => &[],
+        };
         if let Message::Append { session, .. } | Message::Heartbeat { session, .. } =
             envelope.message
         {
@@ -32,13 +32,18 @@ impl Cluster {
         if self.blocked[node][to] || self.rng.chance(self.weather.loss) {
             // The transport detects some losses.
             if envelope.message.is_bulk() && self.rng.chance(300) {
-                let (peer, now) = (envelope.to.id, self.reading(node));
-                if let Some(raft) = &mut self.rafts[node] {
-                    raft.unreachable(now, peer);
-                }
+                self.report_loss(node, envelope.to.id);
             }
             return;
         }
+        let bytes = entries.iter().map(Entry::bytes).sum();
+        if (1..bytes).contains(&self.weather.largest) {
+            return;
+        }
+        let Some(sent) = self.queue(node, to, envelope, bytes) else {
+            return self.report_loss(node, envelope.to.id);
+        };
+        self.traffic.payload_bytes += entries.iter().map(|it| it.payload.len() as u64).sum::<u64>();
         if self.rng.chance(self.weather.damaged) {
             let at = self.now + self.rng.below(self.weather.delay + 1);
             let damaged = self.damage(envelope.clone());
@@ -46,7 +51,7 @@ impl Cluster {
         }
         let copies = 1 + u64::from(self.rng.chance(self.weather.doubled));
         for _ in 0..copies {
-            let mut at = self.now + self.rng.below(self.weather.delay + 1);
+            let mut at = sent + self.rng.below(self.weather.delay + 1);
             if self.rng.chance(self.weather.stray) {
                 at += self.rng.below(STRAY);
             }
@@ -67,6 +72,26 @@ impl Cluster {
                     self.events.remove(&older);
                 }
             }
+        }
+    }
+
+    /// Returns when the link has sent the message, or `None` if its queue is full.
+    fn queue(&mut self, node: usize, to: usize, envelope: &Envelope, bytes: u64) -> Option<u64> {
+        if self.weather.bandwidth == 0 || !envelope.message.is_bulk() {
+            return Some(self.now);
+        }
+        let busy_until = self.busy_until.entry((node, to)).or_default();
+        if bytes > 0 && *busy_until > self.now + QUEUE_TICKS {
+            return None;
+        }
+        *busy_until = self.now.max(*busy_until) + bytes.div_ceil(self.weather.bandwidth);
+        Some(*busy_until)
+    }
+
+    fn report_loss(&mut self, node: usize, peer: ReplicaId) {
+        let now = self.reading(node);
+        if let Some(raft) = &mut self.rafts[node] {
+            raft.unreachable(now, peer);
         }
     }
 

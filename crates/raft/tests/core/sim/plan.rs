@@ -97,6 +97,8 @@ actions! {
     Delay(ticks) = "delay",
     Stray(per_mille) = "stray",
     Damaged(per_mille) = "damaged",
+    Bandwidth(bytes) = "bandwidth",
+    Largest(bytes) = "largest-append",
     DiskTime(ticks) = "disk-time",
     ReportTime(ticks) = "report-time",
     ApplyTime(ticks) = "apply-time",
@@ -134,8 +136,11 @@ impl Plan {
         let faults = [5, 20, 60, 150][rng.below(4) as usize];
         // Some groups have much to do, and some next to nothing.
         let work = [300, 300, 300, 10][rng.below(4) as usize];
+        // It has a generator of its own, so that seeds keep their other faults.
+        let mut links = Rng::new(rng.clone().next());
+        let link_faults = if !calm && links.chance(250) { 5 } else { 0 };
         for tick in 0..TICKS {
-            let mut actions = [None; 6];
+            let mut actions = [None; 7];
             if rng.chance(faults) {
                 actions[0] = Some(fault(&mut rng, calm));
             }
@@ -144,6 +149,7 @@ impl Plan {
             actions[3] = rng.often(15, 0, 15).map(|node| Action::Checkpoint { node });
             actions[4] = rng.often(20, 0, u64::MAX - 1).map(|draw| Action::ChangeMembers { draw });
             actions[5] = rng.often(10, 0, 15).map(|node| Action::Retire { node });
+            actions[6] = links.chance(link_faults).then(|| link_fault(&mut links));
             lines.extend(actions.into_iter().flatten().map(|action| Line::At(tick, action)));
         }
         Self { seed, ticks: TICKS, lines }
@@ -190,6 +196,14 @@ fn weather(rng: &mut Rng, kind: u64, calm: bool) -> Action {
         6 => Action::ReportTime { ticks: one_of(&[0, 10]) },
         7 => Action::ApplyTime { ticks: one_of(&[0, 20]) },
         _ => Action::CrashAfterInstall { per_mille: one_of(&[0, 500]) },
+    }
+}
+
+fn link_fault(rng: &mut Rng) -> Action {
+    let draw = rng.below(3) as usize;
+    match rng.chance(500) {
+        true => Action::Bandwidth { bytes: [0, 5, 40][draw] },
+        false => Action::Largest { bytes: [0, 0, 150][draw] },
     }
 }
 

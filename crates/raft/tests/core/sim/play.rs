@@ -113,6 +113,8 @@ fn act(cluster: &mut Cluster, action: Action) {
         Action::Loss { per_mille } => cluster.weather.loss = per_mille,
         Action::Doubled { per_mille } => cluster.weather.doubled = per_mille,
         Action::Delay { ticks } => cluster.weather.delay = ticks,
+        Action::Bandwidth { bytes } => cluster.weather.bandwidth = bytes,
+        Action::Largest { bytes } => cluster.weather.largest = bytes,
         Action::Stray { per_mille } => cluster.weather.stray = per_mille,
         Action::Damaged { per_mille } => cluster.weather.damaged = per_mille,
         Action::DiskTime { ticks } => cluster.weather.disk = ticks,

@@ -3,6 +3,9 @@
 /// The longest delay of a stray message, in ticks.
 pub const STRAY: u64 = 400;
 
+/// A link of limited bandwidth queues the appends that it can send in this many ticks.
+pub const QUEUE_TICKS: u64 = 300;
+
 /// The rates and delays of faults.
 #[derive(Clone, Copy, Debug)]
 pub struct Weather {
@@ -18,6 +21,10 @@ pub struct Weather {
     pub stray: u64,
     /// Appends of which a damaged copy arrives too, of 1,000.
     pub damaged: u64,
+    /// The bytes of entries that a link carries in a tick; 0 = no limit.
+    pub bandwidth: u64,
+    /// Appends with more bytes of entries are lost without a report; 0 = no limit.
+    pub largest: u64,
     /// Longest time of a write, and of the report of its completion, in ticks.
     pub disk: u64,
     pub report: u64,
@@ -37,6 +44,8 @@ impl Weather {
         overtaking: false,
         stray: 0,
         damaged: 0,
+        bandwidth: 0,
+        largest: 0,
         disk: 1,
         report: 0,
         apply: 1,
