@@ -57,7 +57,8 @@
 //! *Replication.* For each follower, the leader probes, streams within a window, or waits for a
 //! snapshot ([`ProgressKind`]). The hint in [`AppendResult::Rejected`] lets it skip a whole term
 //! per round trip. A lost append is detected by the next consistency check. Heartbeat responses
-//! also trigger one retry per interval, except during a snapshot install. If a follower has lost
+//! also trigger one retry per interval, except during a snapshot install. A retry carries no
+//! entries, so a slow link is not filled with copies of those in flight. If a follower has lost
 //! entries that it acknowledged, the leader reports [`Event::Regress`] and resends them. Only a
 //! conflict truncates a log. The leader replicates in parallel with its own write, and counts
 //! itself in [`quorum::reached`] only after it. Entries of earlier terms commit only through an

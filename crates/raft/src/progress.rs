@@ -129,7 +129,8 @@ pub(crate) struct Progress {
     pub(crate) next: Index,
     /// The highest commit index sent in an append.
     pub(crate) sent_commit: Index,
-    /// Whether to send an append even if it is empty, to detect lost ones.
+    /// Whether to send an empty append, to detect lost ones. Once a probe has been repeated, this
+    /// stays set until the match is found, because earlier entries may still be in flight.
     pub(crate) ping: bool,
     /// Whether the next heartbeat response may trigger a retry. Set once per interval, because read
     /// rounds can send many more heartbeats.
@@ -250,11 +251,16 @@ impl Progress {
     /// `matched` advanced.
     pub(crate) fn accept(&mut self, last: Index, base: Index) -> bool {
         self.installing = false;
-        let advanced = last > self.matched;
+        let (advanced, is_probed) = (last > self.matched, last >= self.next.prev());
         self.matched = self.matched.max(last);
         self.next = self.next.max(self.matched.next());
         let found = match &mut self.state {
-            ProgressState::Probe { .. } => last == self.matched,
+            ProgressState::Probe { .. } if is_probed => true,
+            // This answers an earlier append, and those after it may still be in flight.
+            ProgressState::Probe { paused } => {
+                self.ping |= advanced && std::mem::take(paused);
+                false
+            }
             // The follower may have caught up without the snapshot.
             ProgressState::Snapshot { .. } => self.matched >= base,
             ProgressState::Replicate(inflight) => {
@@ -263,7 +269,7 @@ impl Progress {
             }
         };
         if found {
-            self.next = self.matched.next();
+            (self.next, self.ping) = (self.matched.next(), false);
             self.state = ProgressState::Replicate(Inflight::default());
         }
         advanced
@@ -284,7 +290,7 @@ impl Progress {
             ProgressState::Probe { .. } | ProgressState::Replicate(_) if installing => false,
             ProgressState::Probe { paused } => {
                 let due = std::mem::take(&mut self.retry_allowed);
-                *paused &= !due;
+                self.ping |= due && std::mem::take(paused);
                 due
             }
             // Appends may have been lost. Even an empty one will detect that.
@@ -326,7 +332,7 @@ impl Progress {
         match &mut self.state {
             // A rejection at or below the match index is stale.
             ProgressState::Replicate(_) if prev > self.matched => {
-                self.next = self.matched.next();
+                (self.next, self.ping) = (self.matched.next(), false);
                 self.state = ProgressState::Probe { paused: false };
                 true
             }
@@ -348,10 +354,11 @@ impl Progress {
         }
     }
 
-    /// Stops streaming because a message was lost. A heartbeat reply resumes it.
+    /// Stops streaming because a message was lost. Earlier appends may still arrive, so `next`
+    /// stays, and the response to an empty probe shows where to resume.
     pub(crate) fn pause(&mut self) {
         if !matches!(self.state, ProgressState::Snapshot { .. }) {
-            self.restart(true);
+            self.state = ProgressState::Probe { paused: true };
         }
     }
 

@@ -41,13 +41,17 @@ impl AppendSender<'_> {
         }
         if let ProgressState::Probe { paused } = &mut progress.state {
             *paused = true;
-            self.append(progress, self.config.max_append_bytes);
+            match progress.ping {
+                // An append that only advances the commit index would get no response.
+                true => self.append(progress, 0, Index(0)),
+                false => self.append(progress, self.config.max_append_bytes, self.commit),
+            };
             return;
         }
         let last = self.log.last().index;
         let mut sent = false;
         while progress.next <= last && progress.state.has_window(self.config) {
-            let (through, bytes) = self.append(progress, self.config.max_append_bytes);
+            let (through, bytes) = self.append(progress, self.config.max_append_bytes, self.commit);
             progress.next = through.next();
             if let ProgressState::Replicate(window) = &mut progress.state {
                 window.add(through, bytes);
@@ -58,14 +62,14 @@ impl AppendSender<'_> {
         progress.snapshot_receiver &= progress.next <= last;
         let commit_unsent = progress.sent_commit < self.commit.min(progress.next.prev());
         if !sent && (progress.ping || commit_unsent) {
-            self.append(progress, 0);
+            self.append(progress, 0, self.commit);
         }
         progress.ping = false;
     }
 
     /// Sends one append from `next` on, without entries if `max_bytes` is 0. Returns its last index
     /// and its size.
-    fn append(&mut self, progress: &mut Progress, max_bytes: u64) -> (Index, u64) {
+    fn append(&mut self, progress: &mut Progress, max_bytes: u64, commit: Index) -> (Index, u64) {
         let at = progress.next.prev();
         // If this position were compacted, `send_due` would have requested a snapshot.
         let prev = self.log.id_at(at).unwrap_or_else(|| panic!("{at} is not in the log"));
@@ -74,20 +78,14 @@ impl AppendSender<'_> {
             _ => self.log.batch(progress.next, max_bytes),
         };
         let through = entries.last().map_or(at, |entry| entry.index);
-        progress.sent_commit = progress.sent_commit.max(self.commit.min(through));
+        progress.sent_commit = progress.sent_commit.max(commit.min(through));
         let timing = progress.timing(self.now, self.round, self.clock);
         self.out.send.push(Envelope {
             group: self.group,
             from: self.me,
             to: progress.peer,
             term: self.term,
-            message: Message::Append {
-                session: progress.session,
-                prev,
-                commit: self.commit,
-                entries,
-                timing,
-            },
+            message: Message::Append { session: progress.session, prev, commit, entries, timing },
         });
         (through, bytes)
     }

@@ -15,6 +15,7 @@ mod changes;
 mod clock;
 pub mod cluster;
 mod driver;
+mod narrow_links;
 mod network;
 mod oracle;
 mod plan;
