@@ -250,7 +250,7 @@ fn a_port_that_is_taken_is_a_sentence_and_exit_13() {
 
 #[test]
 fn data_is_found_again_compared_and_only_deleted_when_asked() {
-    let port = base_port(3);
+    let port = base_port(5);
     let run = |home, flags: &[&str]| {
         let mut all = vec!["--base-port", &port];
         all.extend_from_slice(flags);
