@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use quorate_auth::{RequiredPermission, RequiredPermissions};
 use quorate_proto::method::{Method, MethodClass};
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::SMALL_BYTES;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -228,8 +229,10 @@ impl ConcurrencyLimiter {
         self.roll_window(&mut window, now);
         window.peak = window.peak.max(in_flight);
         let left = request.deadline.saturating_duration_since(now);
+        // The delay of large writes says little about a small one, which has reserves of its own.
+        let overtakes = || bytes <= SMALL_BYTES && self.pools.lock().active.total.bytes.large > 0;
         match window.delay() {
-            Some(delay) if delay > left => {
+            Some(delay) if delay > left && !overtakes() => {
                 let message = format!(
                     "the call has {left:.1?} left, and {what} now take {delay:.1?} at least; \
                      increase the timeout"

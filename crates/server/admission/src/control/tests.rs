@@ -2,8 +2,6 @@
 
 use std::collections::VecDeque;
 
-use quorate_raft::SMALL_BYTES;
-
 use super::*;
 use crate::permit::{PARKED_MAX, Parked, QUEUED_MAX};
 
@@ -231,6 +229,17 @@ async fn large_writes_are_limited_only_once_equally_patient_ones_run_late() {
         assert!(burst(2_000) < 16);
         assert_eq!(burst(20_000) == 64, patient_burst_fits);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_delay_of_large_writes_refuses_no_small_one() {
+    let writes = AdmissionControl::new(64 << 20).writes;
+    let large = writes.admit(&of(1 << 20)).unwrap();
+    writes.observe(Duration::from_secs(6));
+    assert!(writes.admit(&of(9)).is_ok());
+    assert!(writes.admit(&of(1 << 20)).is_err());
+    drop(large);
+    assert!(writes.admit(&of(9)).is_err());
 }
 
 const FAST: Duration = Duration::from_millis(1);
