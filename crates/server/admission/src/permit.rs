@@ -367,6 +367,9 @@ impl Drop for Admitted {
         if let Some((since, patience)) = self.large {
             let has_completed = waiter.is_none() && !*self.has_failed.get_mut();
             pools.large_limit.record(if has_completed { bytes } else { 0 }, since, patience);
+            if pools.queued.total.bytes.large > 0 {
+                pools.large_limit.record_backlog(since, patience);
+            }
         }
         if waiter.is_some() {
             return;

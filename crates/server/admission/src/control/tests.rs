@@ -232,6 +232,18 @@ async fn large_writes_are_limited_only_once_equally_patient_ones_run_late() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_large_writes_are_limited_before_they_run_late_only_if_others_are_queued() {
+    for (in_flight, is_limited) in [(8, false), (60, true)] {
+        let writes = AdmissionControl::new(64 << 20).writes;
+        let admit = || writes.admit(&AdmissionRequest { bytes: 1 << 20, ..request(2_000) }).ok();
+        let mut slow = Vec::from_iter((0..in_flight).map(|_| admit().unwrap()));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        slow.remove(0).handle().unwrap().mark_failed();
+        assert_eq!(admit().is_none(), is_limited);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_delay_of_large_writes_refuses_no_small_one() {
     let writes = AdmissionControl::new(64 << 20).writes;
     let large = writes.admit(&of(1 << 20)).unwrap();

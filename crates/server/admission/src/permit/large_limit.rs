@@ -68,6 +68,15 @@ impl LargeLimit {
         self.late.take_if(|it| now - it.last >= DELAY);
     }
 
+    /// Notes that a write has ended while others are queued. If it has used half of its patience,
+    /// those will run late, and waiting until they have would waste the work on them.
+    pub fn record_backlog(&mut self, since: Instant, patience: Duration) {
+        let now = Instant::now();
+        if now >= since + patience / 2 {
+            self.late.get_or_insert(Overload { first: now, last: now, patience });
+        }
+    }
+
     /// Records the end of a write that arrived at `since`. One that did not complete has no bytes.
     pub fn record(&mut self, bytes: u64, since: Instant, patience: Duration) {
         let now = Instant::now();
