@@ -31,13 +31,15 @@ async fn ended(store: &str) -> tempfile::TempDir {
     home
 }
 
-/// Flips a bit in each occurrence of the value, and returns their number.
+/// Flips two bits in each occurrence of the value, and returns their number. A rebuild of the
+/// database would correct one bit, unless a page happened to hold several occurrences.
 fn flip_values(path: &Path) -> usize {
     let mut bytes = fs::read(path).unwrap();
     let found = |at: &usize| bytes[*at..].starts_with(VALUE.as_bytes());
     let places: Vec<usize> = (0..bytes.len()).filter(found).collect();
     for at in &places {
         bytes[*at] ^= 1;
+        bytes[*at + 1] ^= 1;
     }
     fs::write(path, bytes).unwrap();
     places.len()
@@ -140,7 +142,8 @@ async fn a_flipped_bit_in_the_file_of_the_database_is_found_by_the_log_in_it() {
     assert!(flip_values(&home.path().join("data/sled/db")) > 0);
     // The database forgets what follows the damage; the log knows that it was there.
     let problems = problems(&report_of(home.path(), 1));
-    let [tail, problem] = &problems[..] else { panic!("{problems:?}") };
+    let [tail, problem, others @ ..] = &problems[..] else { panic!("{problems:?}") };
+    assert!(others.iter().all(|it| it["tree"] == "log" || it["shard"] == 1), "{others:?}");
     assert_eq!(tail["what"], "the database has lost its newest writes");
     assert_eq!((&problem["file"], &problem["tree"]), (&json!("sled"), &json!("log")), "{problem}");
     assert!(problem["record"].as_u64().unwrap() > 1, "{problem}");
