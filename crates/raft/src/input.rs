@@ -162,7 +162,20 @@ impl Raft {
     /// Fails if this replica is not the leader or the target is not eligible.
     pub fn transfer_leader(&mut self, now: Ticks, to: ReplicaId) -> Result<(), TransferError> {
         self.update_time(now);
-        let result = self.start_transfer(to);
+        let result = self.start_transfer(to, false);
+        self.check();
+        result
+    }
+
+    /// Like [`Raft::transfer_leader`], for a leader that may be unable to deliver its entries. If
+    /// the target has not taken over in time, the leader steps down and lets the other voters elect
+    /// one of themselves. Uncommitted entries may be lost.
+    ///
+    /// # Errors
+    /// See [`Raft::transfer_leader`].
+    pub fn force_transfer(&mut self, now: Ticks, to: ReplicaId) -> Result<(), TransferError> {
+        self.update_time(now);
+        let result = self.start_transfer(to, true);
         self.check();
         result
     }

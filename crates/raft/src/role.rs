@@ -112,4 +112,6 @@ pub(crate) struct Transfer {
     pub(crate) to: ReplicaId,
     /// When the transfer times out.
     pub(crate) deadline: Ticks,
+    /// Whether the leader steps down at the deadline.
+    pub(crate) is_forced: bool,
 }

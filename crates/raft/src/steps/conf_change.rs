@@ -153,7 +153,7 @@ impl Raft {
         let voters = leader.progress.values().filter(|it| members.is_voter(it.peer.id));
         let transferee =
             voters.max_by_key(|progress| progress.matched).map(|progress| progress.peer.id);
-        if transferee.is_none_or(|transferee| self.start_transfer(transferee).is_err()) {
+        if transferee.is_none_or(|transferee| self.start_transfer(transferee, false).is_err()) {
             self.become_follower(self.term, None);
         }
     }

@@ -7,9 +7,17 @@ use crate::raft::Raft;
 use crate::role::{Role, Transfer};
 use crate::types::{ReplicaId, Ticks};
 
+/// The maximum election timeouts for which a leader that has given up lets the others campaign.
+/// Its log may be the longest, so it would win.
+const ABSTAINED_TIMEOUTS: u64 = 3;
+
 impl Raft {
-    /// Starts a transfer; see [`Raft::transfer_leader`].
-    pub(crate) fn start_transfer(&mut self, to: ReplicaId) -> Result<(), TransferError> {
+    /// Starts a transfer; see [`Raft::transfer_leader`] and [`Raft::force_transfer`].
+    pub(crate) fn start_transfer(
+        &mut self,
+        to: ReplicaId,
+        is_forced: bool,
+    ) -> Result<(), TransferError> {
         // The election takes one write on the transferee and one on the voters.
         let writes = Ticks(2 * self.persistence.write_time().min(self.config.election_max).0);
         let deadline = self.now.after(self.config.election_min.after(writes));
@@ -24,14 +32,15 @@ impl Raft {
         if !self.members.current().incoming().contains(&to) {
             return Err(TransferError::NotVoter(to));
         }
-        if let Some(running) = &leader.transfer {
+        if let Some(running) = &mut leader.transfer {
             if running.to == to {
+                running.is_forced |= is_forced;
                 return Ok(());
             }
             let end = TransferEnd::Replaced;
             self.out.events.push(Event::Transfer { to: running.to, end });
         }
-        leader.transfer = Some(Transfer { to, deadline });
+        leader.transfer = Some(Transfer { to, deadline, is_forced });
         leader.lease_revoked = true;
         leader.dirty = true;
         let readers = leader.reads.drop_all();
@@ -53,10 +62,31 @@ impl Raft {
         }
     }
 
-    /// Aborts a transfer that timed out. A leader that was removed then steps down.
+    /// Steps down, and asks `to` to campaign with the entries that it has. Its new term also keeps
+    /// the appends that are still in flight from postponing the election.
+    fn abandon_leadership(&mut self, to: ReplicaId) {
+        let Role::Leader(leader) = &self.role else { return };
+        if let Some(progress) = leader.progress.get(&to)
+            && let Some(last) = self.log.id_at(progress.matched)
+        {
+            self.send(progress.peer, Message::TimeoutNow { last });
+        }
+        self.become_follower(self.term, None);
+        let abstained = Ticks(ABSTAINED_TIMEOUTS * self.config.election_max.0);
+        if let Role::Follower(follower) = &mut self.role {
+            follower.deadline = follower.deadline.after(abstained);
+        }
+    }
+
+    /// Ends a transfer that timed out. The leader steps down if it was forced or removed.
     pub(crate) fn check_transfer(&mut self) {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
+        if let Some(Transfer { to, deadline, is_forced: true }) = leader.transfer
+            && now >= deadline
+        {
+            return self.abandon_leadership(to);
+        }
         if let Some(transfer) = leader.transfer.take_if(|transfer| now >= transfer.deadline) {
             let end = TransferEnd::TimedOut;
             self.out.events.push(Event::Transfer { to: transfer.to, end });

@@ -8,7 +8,8 @@
 //! - `tick 10 [1 2]`: time passes for all, and `advance` is called at all replicas or at those
 //!   named.
 //! - `timeout 1`: the election timeout as an input.
-//! - `propose 1 a b`, `read 2 7`, `lease-read 2 8`, `transfer 1 2`, `clock 1 99`: calls.
+//! - `propose 1 a b`, `read 2 7`, `lease-read 2 8`, `transfer 1 2`, `force-transfer 1 2`,
+//!   `clock 1 99`: calls.
 //! - `change 1 add=4 promote=5 demote=2 remove=3,6`: a change of the members.
 //! - `deliver [filter]`, `drop [filter]`, `repeat [filter]`: queued messages that match, such as
 //!   `1->2 Append`.
@@ -120,10 +121,15 @@ impl Script {
                 });
                 self.refusal(id, result.err());
             }
-            "transfer" => {
+            "transfer" | "force-transfer" => {
                 let mut result = Ok(());
                 let to = ReplicaId(number(args[0]));
-                self.input(id, |raft, now| result = raft.transfer_leader(now, to));
+                self.input(id, |raft, now| {
+                    result = match name {
+                        "transfer" => raft.transfer_leader(now, to),
+                        _ => raft.force_transfer(now, to),
+                    };
+                });
                 self.refusal(id, result.err());
             }
             "change" => {

@@ -510,6 +510,12 @@ impl Cluster {
         self.tally.note(Situation::Transferred, taken);
     }
 
+    pub fn force_transfer(&mut self, node: usize, to: usize) {
+        let (to, mut taken) = (self.nodes[to].replica.id, false);
+        self.input(node, |raft, now| taken = raft.force_transfer(now, to).is_ok());
+        self.tally.note(Situation::TransferForced, taken);
+    }
+
     /// Asks all that believe to lead to give another role to one or two replicas.
     pub fn change_members(&mut self, draw: u64) {
         let leaders = self.leaders().into_iter().filter(|_| self.world.spares.is_some());

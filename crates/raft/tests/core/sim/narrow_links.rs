@@ -1,4 +1,4 @@
-//! Replication over links that take longer than a heartbeat interval to carry an append.
+//! Replication over links that carry an append slowly, or not at all.
 
 use quorate_raft::Config;
 
@@ -38,5 +38,32 @@ fn a_follower_behind_a_narrow_link_is_sent_its_backlog_once() {
         run_until(&mut cluster, BACKLOG_BYTES / bandwidth * 3 / 2, |it| it.position(far) >= last);
         let sent = cluster.traffic.payload_bytes;
         assert!(sent < BACKLOG_BYTES * 11 / 10, "{sent} bytes with a window of {window}");
+    }
+}
+
+/// Heartbeats pass, so the leader keeps its quorum although it commits little or nothing.
+#[test]
+fn only_a_forced_transfer_replaces_a_leader_that_cannot_deliver_its_entries() {
+    for seed in 0..40 {
+        let config = Config { max_append_bytes: ENTRY_BYTES, ..Config::default() };
+        let mut cluster = Cluster::new(seed, World::of_voters(3, config), Weather::FINE);
+        run_until(&mut cluster, 1_000, |it| it.leader().is_some());
+        let leader = cluster.leader().unwrap();
+        let first = cluster.propose(leader, 10).unwrap();
+        run_until(&mut cluster, 1_000, |it| (0..3).all(|node| it.position(node) >= first));
+        match seed % 2 {
+            0 => cluster.weather.largest = ENTRY_BYTES / 2,
+            _ => cluster.weather.bandwidth = 100,
+        }
+        for _ in 0..BACKLOG_BYTES / ENTRY_BYTES {
+            cluster.propose(leader, 1_000).unwrap();
+        }
+
+        cluster.transfer(leader, (leader + 1) % 3);
+        let end = cluster.now + 200;
+        run_until(&mut cluster, 200, |it| it.now == end);
+        assert_eq!(cluster.leader(), Some(leader), "seed {seed}");
+        cluster.force_transfer(leader, (leader + 1) % 3);
+        run_until(&mut cluster, 400, |it| it.leader().is_some_and(|now| now != leader));
     }
 }

@@ -58,6 +58,8 @@ actions! {
     Read(node) = "read",
     Checkpoint(node) = "checkpoint",
     Transfer(node) = "transfer-to",
+    /// The same, but the leader steps down if that fails.
+    ForceTransfer(node) = "force-transfer-to",
     /// The number decides what is changed.
     ChangeMembers(draw) = "change-members",
     /// Deletes a replica that was removed; its node gets another one.
@@ -222,7 +224,8 @@ fn fault(rng: &mut Rng, calm: bool) -> Action {
         17 => Action::Ring {},
         18 => Action::Bridge { node },
         19..=23 => Action::Reconnect {},
-        24..=26 => Action::Transfer { node },
+        24..=25 => Action::Transfer { node },
+        26 => Action::ForceTransfer { node },
         27 if node < 4 => Action::HintElection { node },
         27 => Action::RestartFollowers {},
         28 => Action::DiskGoesBack { node },

@@ -80,6 +80,9 @@ fn act(cluster: &mut Cluster, action: Action) {
         }
         Action::Read { node } => cluster.read(at(node)),
         Action::Checkpoint { node } => cluster.checkpoint(at(node)),
+        Action::ForceTransfer { node } => {
+            leader.into_iter().for_each(|leader| cluster.force_transfer(leader, at(node)));
+        }
         Action::Transfer { node } => {
             leader.into_iter().for_each(|leader| cluster.transfer(leader, at(node)));
         }

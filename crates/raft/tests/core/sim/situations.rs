@@ -62,6 +62,7 @@ situations! {
 
     // --- Transfers ---------------------------------------------------------------------------
     Transferred = "a leader hands over",
+    TransferForced = "a leader hands over whether or not the target catches up",
     TransferTimedOut = "a transfer is given up",
     TransferReplaced = "a transfer is replaced by another",
 
