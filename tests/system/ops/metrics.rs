@@ -31,7 +31,7 @@ use crate::durability::crash_points::{arm, disarm, use_seeded};
 use crate::guards::probes::{self, Input};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 85] = [
+const CONSTANT: [(&str, &str); 86] = [
     ("quorate_throttled_seconds", "the suite `api::overload` checks it"),
     ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
     ("quorate_etcd_watch_events", "the same"),
@@ -110,6 +110,7 @@ const CONSTANT: [(&str, &str); 85] = [
     ("quorate_disk_slow", "the suite `cluster::leader_eviction` checks it"),
     ("quorate_peer_link_cut", "the same"),
     ("quorate_leader_evictions", "the same"),
+    ("quorate_node_slow", "the suite `cluster::slow_nodes` checks it"),
     ("quorate_build", "the version of the program"),
     ("quorate_disk_level", "the disk has room; the suite `small_disk` looks at others"),
     ("quorate_replicas_damaged", "no replica is damaged here; the suite `damage` looks at it"),

@@ -5,7 +5,7 @@ mod probes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::raft::v1::{DiskShortage, GossipKind, GossipMessage, GossipRecord};
+use quorate_proto::raft::v1::{Delays, DiskShortage, GossipKind, GossipMessage, GossipRecord};
 use quorate_proto::v1::MemberState;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -20,16 +20,19 @@ pub const TICKS_PER_PROBE: u64 = 4;
 const FANOUT: usize = 3;
 /// The largest factor by which a node that doubts its own health stretches its timeouts.
 const STRETCH_MAX: u64 = 8;
-/// The limit on `GossipRecord::cannot_reach`.
-const CANNOT_REACH_MAX: usize = 8;
+/// The limit on the peers in each list of a record.
+pub(crate) const PEERS_LISTED_MAX: usize = 8;
 /// Smaller changes of the load, in percentage points, are not reported.
 const LOAD_STEP: u32 = 5;
 /// Changes of the free space by at most this fraction (its reciprocal) are not reported.
 const FREE_STEP: u64 = 32;
-/// Shorter syncs are reported as 0, so that healthy disks cause no gossip.
-const SYNC_MS_MIN: u32 = 100;
-/// Changes of the sync time by at most this fraction (its reciprocal) are not reported.
-const SYNC_STEP: u32 = 8;
+/// Shorter syncs and backlogs are reported as 0, so that healthy nodes cause no gossip.
+pub(crate) const WORK_MS_MIN: u32 = 100;
+
+/// Returns the value to report for a measurement, which ignores changes of up to an eighth.
+pub(crate) fn stepped(reported: u32, measured: u32) -> u32 {
+    if measured.abs_diff(reported) > reported / 8 { measured } else { reported }
+}
 
 /// One node's view of the cluster.
 #[derive(Debug)]
@@ -130,9 +133,16 @@ impl Detector {
 
     /// Reports how long this node's syncs take, in milliseconds.
     pub fn set_sync_ms(&mut self, sync_ms: u32) {
-        let sync_ms = if sync_ms < SYNC_MS_MIN { 0 } else { sync_ms };
-        if sync_ms.abs_diff(self.own.sync_ms) > self.own.sync_ms / SYNC_STEP {
+        let sync_ms = stepped(self.own.sync_ms, if sync_ms < WORK_MS_MIN { 0 } else { sync_ms });
+        if sync_ms != self.own.sync_ms {
             self.revise(|own| own.sync_ms = sync_ms);
+        }
+    }
+
+    /// Reports the summary of a [`DelayMeter`](crate::DelayMeter).
+    pub fn set_delays(&mut self, delays: Option<Delays>) {
+        if delays != self.own.delays {
+            self.revise(|own| own.delays = delays);
         }
     }
 
@@ -229,7 +239,7 @@ impl Detector {
 
     fn update_cannot_reach(&mut self) {
         self.cannot_reach.retain(|it| self.disconnected.contains(it) && self.table.is_alive(*it));
-        let listed: Vec<u64> = self.cannot_reach.iter().copied().take(CANNOT_REACH_MAX).collect();
+        let listed: Vec<u64> = self.cannot_reach.iter().copied().take(PEERS_LISTED_MAX).collect();
         if listed != self.own.cannot_reach {
             self.revise(|own| own.cannot_reach = listed);
         }

@@ -5,7 +5,8 @@
 //! [`Detector::take_messages`] returns. Messages may be lost, delayed or reordered.
 //!
 //! The resulting [records](Detector::records) are hints, and never decide membership or ownership.
-//! A [`FaultTracker`] finds cut links and slow disks in them.
+//! A [`DelayMeter`] summarizes a node's late work for its record, and a [`FaultTracker`] finds
+//! faulty links and slow nodes in all records.
 //! `docs/internals/gossip.md` describes the protocol and its simulator.
 
 mod detector;
@@ -15,4 +16,7 @@ mod table;
 mod tests;
 
 pub use detector::{Detector, TICKS_PER_PROBE};
-pub use faults::{Fault, FaultTracker, Faults, SLOW_SYNC_MS};
+pub use faults::{
+    DelayMeter, Fault, FaultTracker, Faults, LinkSample, SAMPLE_INTERVAL, SLOW_SYNC_MS, Sample,
+    Slowness,
+};

@@ -494,8 +494,14 @@ impl Engine {
         to: ReplicaId,
     ) -> oneshot::Receiver<Result<(), TransferError>> {
         let (done, started) = oneshot::channel();
-        self.event_loop(group).complete(Input::Transfer { group, to, done });
+        self.event_loop(group).complete(Input::Transfer { group, to, is_forced: false, done });
         started
+    }
+
+    /// Calls [`Raft::force_transfer`].
+    pub fn force_transfer(&self, group: GroupId, to: ReplicaId) {
+        let (done, _) = oneshot::channel();
+        self.event_loop(group).complete(Input::Transfer { group, to, is_forced: true, done });
     }
 
     /// The status of every group, in the order of groups.
@@ -543,6 +549,13 @@ impl Engine {
     #[must_use]
     pub fn log_progress(&self) -> &LogProgress {
         &self.progress
+    }
+
+    /// Returns how long committed entries wait before they are applied. Call it periodically,
+    /// because each call starts the next measurement.
+    #[must_use]
+    pub fn sample_apply_delay(&self) -> Duration {
+        self.apply.sample_delay()
     }
 
     /// Returns the age of the oldest disk write or sync in progress, or zero if it is below 250 ms.

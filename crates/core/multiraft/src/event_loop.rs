@@ -187,8 +187,11 @@ impl EventLoop {
             }
             Input::PeerRefused(node) => self.start_early_elections(now, node),
             Input::Compact(group, through) => self.compact(group, through),
-            Input::Transfer { group, to, done } => {
-                let result = self.touch(group).map(|group| group.raft.transfer_leader(now, to));
+            Input::Transfer { group, to, is_forced, done } => {
+                let result = self.touch(group).map(|group| match is_forced {
+                    true => group.raft.force_transfer(now, to),
+                    false => group.raft.transfer_leader(now, to),
+                });
                 let _ = done.send(result.unwrap_or(Err(TransferError::NotLeader { hint: None })));
             }
             Input::Campaign(group) => self.with(group, |group| group.raft.election_timeout(now)),

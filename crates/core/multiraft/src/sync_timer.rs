@@ -1,5 +1,6 @@
-//! Measures how long the log's disk currently takes to sync.
+//! Measures how long the log's disk currently takes to sync, or a thread to reach a probe.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -24,7 +25,23 @@ struct State {
     slow_ended: Option<Instant>,
 }
 
+/// A measurement that ends when it is dropped.
+pub(crate) struct Timing(Arc<SyncTimer>, Instant);
+
+impl Drop for Timing {
+    fn drop(&mut self) {
+        self.0.0.lock().finish(self.1, Instant::now());
+    }
+}
+
 impl SyncTimer {
+    /// Starts a measurement that another thread ends.
+    pub(crate) fn start(self: &Arc<Self>) -> Timing {
+        let started = Instant::now();
+        self.0.lock().running.push(started);
+        Timing(Arc::clone(self), started)
+    }
+
     /// Runs and measures a write with its sync.
     pub fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
         let started = Instant::now();

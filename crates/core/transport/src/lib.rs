@@ -8,8 +8,8 @@
 //! | bulk | appends, in order | bounded in bytes; drops are reported, and the Raft core probes |
 //! | snapshot | one transfer at a time | paced by the receiver; a partial transfer is discarded |
 //!
-//! Only the control lane is always connected. The bulk lane is dialled for its first message, which
-//! waits meanwhile, and then stays open. A snapshot has a connection for its duration.
+//! Only the control lane is always connected. The bulk lane is dialled for its first message or
+//! probe, and then stays open. A snapshot has a connection for its duration.
 //!
 //! **Sending** never blocks or spawns a task. [`Transport::send_all`] queues messages in the peer's
 //! outbox and wakes its connection once. When HTTP/2 has capacity, the connection takes the queued
@@ -29,8 +29,10 @@
 //!
 //! **Failure detection.** Receivers acknowledge frames a few times per second. A peer that
 //! acknowledges none for five seconds is disconnected and redialled; HTTP/2 pings detect dead
-//! connections. Possible losses on the bulk lane are reported through [`Inbound::bulk_dropped`].
-//! In a large cluster, these times are up to five times as long (`pace`).
+//! connections. A bulk frame gets more time for its size, and the bulk lane and snapshots end when
+//! the control link fails. Possible losses on the bulk lane are reported through
+//! [`Inbound::bulk_dropped`]. In a large cluster, these times are up to five times as long
+//! (`pace`). The acknowledgements also show whether a link is slow (`lateness`).
 //!
 //! The caller supplies the node's identity, storage and message handlers. This crate reads no files
 //! and does not know the cluster map.
@@ -47,6 +49,7 @@ mod forward_auth;
 mod handshake;
 mod hello;
 mod inbound;
+mod lateness;
 mod link;
 mod liveness;
 mod outbox;

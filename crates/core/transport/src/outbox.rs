@@ -9,12 +9,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures::Stream;
 use parking_lot::Mutex;
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::{Envelope, GroupId, ReplicaId, limit_for};
 use tokio::sync::{Notify, mpsc};
 
+use super::lateness::{AckTimer, LaneSample};
 use super::{TransportState, convert};
 
 /// The limit on queued control messages per peer, far above kinds × groups. It bounds the replies
@@ -23,6 +25,9 @@ const SLOTS_MAX: usize = 65_536;
 
 /// The limit on queued gossip messages per peer. More are dropped, which gossip tolerates.
 const GOSSIP_MAX: usize = 32;
+
+/// The padding of a probe. With its headers, it exceeds even a jumbo frame.
+static PADDING: [u8; 9_000] = [0; 9_000];
 
 /// A replica whose messages were lost.
 pub(super) type Destination = (GroupId, ReplicaId);
@@ -200,6 +205,8 @@ struct OutboxState<Q> {
     on_standby: bool,
     /// Whether to send a frame for the sake of its log position.
     frame_due: bool,
+    /// Whether to send a frame with [`PADDING`].
+    padding_due: bool,
     /// Wakes the connection when it is idle.
     waker: Option<Waker>,
     /// Whether to send an announcement, even if no message is queued.
@@ -211,6 +218,7 @@ struct OutboxState<Q> {
     acknowledged: u64,
     /// When the wait for the next acknowledgement began.
     waiting_since: Option<Instant>,
+    timer: AckTimer,
     counts: OutboxCounts,
 }
 
@@ -224,7 +232,12 @@ pub(super) struct OutboxCounts {
 
 impl<Q: LaneQueue> OutboxState<Q> {
     fn has_frame(&self) -> bool {
-        self.announcement_due || self.frame_due || !self.queue.is_empty() || !self.gossip.is_empty()
+        self.announcement_due || self.frame_due || self.has_demand() || !self.gossip.is_empty()
+    }
+
+    /// Whether something waits that is worth a connection.
+    fn has_demand(&self) -> bool {
+        self.padding_due || !self.queue.is_empty()
     }
 }
 
@@ -247,7 +260,7 @@ impl<Q: LaneQueue> Outbox<Q> {
     pub fn wake(&self) {
         let waker = {
             let mut inner = self.inner.lock();
-            if !inner.open && !inner.queue.is_empty() {
+            if !inner.open && inner.has_demand() {
                 self.demand.notify_one();
             }
             if inner.open && inner.has_frame() { inner.waker.take() } else { None }
@@ -262,9 +275,9 @@ impl<Q: LaneQueue> Outbox<Q> {
         self.inner.lock().on_standby = on_standby;
     }
 
-    /// Waits until a message is queued.
+    /// Waits until a message or a probe is queued.
     pub async fn demanded(&self) {
-        while self.inner.lock().queue.is_empty() {
+        while !self.inner.lock().has_demand() {
             self.demand.notified().await;
         }
     }
@@ -272,6 +285,16 @@ impl<Q: LaneQueue> Outbox<Q> {
     /// Sends a frame, even if no message is queued.
     pub fn request_frame(&self) {
         self.inner.lock().frame_due = true;
+        self.wake();
+    }
+
+    /// Sends a frame that is larger than a packet, unless as many bytes are in flight.
+    pub fn request_padding(&self) {
+        {
+            let mut inner = self.inner.lock();
+            let is_needed = inner.timer.in_flight() < PADDING.len() as u64;
+            inner.padding_due = is_needed && (inner.open || inner.on_standby);
+        }
         self.wake();
     }
 
@@ -307,6 +330,7 @@ impl<Q: LaneQueue> Outbox<Q> {
         inner.frames = 0;
         inner.acknowledged = 0;
         inner.waiting_since = None;
+        inner.timer.clear();
         inner.generation
     }
 
@@ -327,6 +351,8 @@ impl<Q: LaneQueue> Outbox<Q> {
             inner.generation += 1;
             inner.open = false;
             inner.waiting_since = None;
+            inner.padding_due = false;
+            inner.timer.clear();
             inner.gossip.clear();
             (inner.waker.take(), inner.queue.disconnect())
         };
@@ -351,9 +377,11 @@ impl<Q: LaneQueue> Outbox<Q> {
             ));
         }
         if frame > inner.acknowledged {
+            let (count, now) = (frame - inner.acknowledged, Instant::now());
+            inner.timer.acknowledged(count as usize, now);
             inner.acknowledged = frame;
             inner.queue.acknowledged(frame);
-            inner.waiting_since = (frame < inner.frames).then(Instant::now);
+            inner.waiting_since = (frame < inner.frames).then_some(now);
             self.progress.notify_waiters();
         }
         Ok(())
@@ -387,6 +415,17 @@ impl<Q: LaneQueue> Outbox<Q> {
         self.inner.lock().waiting_since.map(|since| since.elapsed())
     }
 
+    /// Returns the size of the oldest unacknowledged frame, or 0.
+    pub fn oldest_frame_bytes(&self) -> u64 {
+        self.inner.lock().timer.oldest_bytes()
+    }
+
+    /// Returns the generation of the open connection, and the delays since the previous call.
+    pub fn sample(&self) -> (Option<u64>, LaneSample) {
+        let mut inner = self.inner.lock();
+        (inner.open.then_some(inner.generation), inner.timer.sample(Instant::now()))
+    }
+
     pub fn counts(&self) -> OutboxCounts {
         self.inner.lock().counts
     }
@@ -416,8 +455,12 @@ impl<Q: LaneQueue> Outbox<Q> {
         let messages = inner.queue.take(number, self.frame_bytes_max);
         inner.counts.frames += 1;
         inner.counts.messages += messages.len() as u64;
-        inner.waiting_since.get_or_insert_with(Instant::now);
-        Poll::Ready(Some(OutgoingFrame { number, messages, gossip, announces }))
+        let padding = if std::mem::take(&mut inner.padding_due) { &PADDING[..] } else { &[] };
+        let bytes = messages.iter().map(convert::size_bound).sum::<usize>() + padding.len();
+        let now = Instant::now();
+        inner.timer.sent(bytes as u64, now);
+        inner.waiting_since.get_or_insert(now);
+        Poll::Ready(Some(OutgoingFrame { number, messages, gossip, announces, padding }))
     }
 }
 
@@ -428,6 +471,7 @@ struct OutgoingFrame {
     gossip: Vec<wire::GossipMessage>,
     /// Whether the frame includes the list of live processes.
     announces: bool,
+    padding: &'static [u8],
 }
 
 /// A link's request stream: the handshake, then frames from the outbox. It is polled only when
@@ -468,13 +512,14 @@ impl<Q: LaneQueue> Stream for FrameStream<Q> {
             }
         }
         self.outbox.poll_frame(self.generation, cx).map(|frame| {
-            frame.map(|OutgoingFrame { number, messages, gossip, announces }| {
+            frame.map(|OutgoingFrame { number, messages, gossip, announces, padding }| {
                 // Read after taking the messages, so that it covers the syncs that they depend on.
                 let log_sequence = self.shared.inbound.log_sequence();
                 let live = announces.then(&mut self.announce);
                 // Convert outside the lock, so that senders do not wait for it.
                 let messages = messages.into_iter().map(convert::to_wire).collect();
-                let frame = wire::Frame { number, messages, log_sequence, live, gossip };
+                let padding = Bytes::from_static(padding);
+                let frame = wire::Frame { number, messages, log_sequence, live, gossip, padding };
                 request(Content::Frame(frame))
             })
         })

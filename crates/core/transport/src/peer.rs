@@ -15,6 +15,7 @@ use tracing::info;
 
 use super::fence::{INACTIVITY_TIMEOUT, ProcessFence};
 use super::forward_auth::{self, ForwardProof};
+use super::lateness::Distance;
 use super::outbox::{FifoQueue, LatestQueue, Outbox};
 use super::pace::Pace;
 use super::peer_marks::StartId;
@@ -38,6 +39,7 @@ pub(super) struct Peer {
     /// Whether the process at the end of the control link understands repeated lists.
     pub(super) accepts_repeats: AtomicBool,
     pub(super) paces: Mutex<Paces>,
+    pub(super) distance: Mutex<Distance>,
     /// The connection of the control link, while that is established.
     pub(super) control_channel: Mutex<Option<Channel>>,
     pub(super) created_at: Instant,
@@ -115,6 +117,7 @@ impl Peer {
             answer: Mutex::new(Answer::Awaited),
             accepts_repeats: AtomicBool::new(false),
             paces: Mutex::new(Paces { incoming: Pace::FULL, outgoing: Pace::FULL }),
+            distance: Mutex::default(),
             control_channel: Mutex::default(),
             created_at: Instant::now(),
             last_activity: AtomicU64::new(0),

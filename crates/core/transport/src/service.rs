@@ -1,7 +1,6 @@
 //! The `Peer` gRPC service, which handles incoming links, snapshots and `Ask` requests.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use quorate_proto::raft::v1 as wire;
@@ -21,6 +20,7 @@ use super::ask;
 use super::fence::PeerRejection;
 use super::handshake::{HandshakeServer, OnAuthenticated};
 use super::hello::HANDSHAKE_TIMEOUT;
+use super::lateness::ACK_INTERVAL;
 use super::peer::Peer;
 use super::peer_auth::{PeerCredentials, PendingChallenge};
 use super::roster::RosterDecoder;
@@ -29,8 +29,6 @@ use super::{
     snapshot,
 };
 
-/// The minimum interval between acknowledgements.
-const ACK_INTERVAL: Duration = Duration::from_millis(250);
 /// The capacity of a link's response queue. It must hold the challenge, the Hello, an
 /// acknowledgement and the final error.
 const RESPONSES_MAX: usize = 5;

@@ -1,5 +1,5 @@
-//! Leader placement: transfers leaderships to preferred nodes, and away from slow or full disks,
-//! cut links, non-serving replicas and draining nodes.
+//! Leader placement: transfers leaderships to preferred nodes, and away from slow nodes,
+//! faulty links, full disks, non-serving replicas and draining nodes.
 
 mod successor;
 
@@ -37,8 +37,6 @@ const OFFER_BACKOFF_POLLS_MAX: u32 = 64;
 const NON_SERVING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a draining node tries to transfer its leaderships.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// With syncs this long, a slow disk loses even its pinned leaderships, which could barely serve.
-const PINNED_SYNC_MAX: Duration = Duration::from_secs(1);
 /// How long a node with a full disk waits before it transfers to one that is close to its reserve.
 /// Equal disks fill together, and gossip takes a moment to say so.
 const DISK_REPORT_WAIT: Duration = Duration::from_secs(3);
@@ -89,7 +87,7 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>, evictio
     }
 }
 
-/// Transfers leaderships to voters that reach every node and have a normal disk. Returns how many.
+/// Transfers leaderships to voters that are not slow and have no faulty link. Returns how many.
 async fn evict_for_fault(
     node_ctx: &NodeContext,
     history: &mut TransferHistory,
@@ -103,13 +101,15 @@ async fn evict_for_fault(
     let Some(map) = node_ctx.map.get() else { return 0 };
     let (map, members, own) = (map.proto(), &node_ctx.members, node_ctx.node.0);
     let without = ineligible_or(node_ctx, |node| members.disk_level(node) > node_ctx.disk.level());
-    let overrides_pins = members.slow_sync(node_ctx.node) >= Some(PINNED_SYNC_MAX);
+    let overrides_pins = members.slowness(node_ctx.node).is_outage;
     let (faults, mut count) = (members.faults(), 0);
+    // A slow leader may never deliver its log, so the transfer does not depend on that.
+    let is_forced = faults.is_slow(own);
     for (group, status) in node_ctx.engine.status().await {
         if status.progress.is_empty()
             || status.transferring.is_some()
             || !history.is_due(group)
-            || !terms.is_unchanged(group, status.term)
+            || !(terms.is_unchanged(group, status.term) || overrides_pins)
         {
             continue;
         }
@@ -118,11 +118,13 @@ async fn evict_for_fault(
         let is_placed = may_lead(map, group.0, own);
         let describe = |it: &&MapReplica| {
             let (node, id) = (it.node_id, ReplicaId(it.replica_id));
-            let responds = status.progress.iter().any(|it| it.replica == id && it.active);
+            let progress = status.progress.iter().find(|it| it.replica == id && it.active);
+            let has_committed = progress.is_some_and(|it| it.matched >= status.commit);
             Voter {
                 node,
-                is_active: node == own || responds,
-                is_ready: caught_up(&status, id) && !without.contains(&id),
+                is_active: node == own || progress.is_some(),
+                is_ready: (is_forced && has_committed || caught_up(&status, id))
+                    && !without.contains(&id),
                 is_allowed: !is_pinned && (!is_placed || may_lead(map, group.0, node)),
             }
         };
@@ -130,10 +132,13 @@ async fn evict_for_fault(
         let described = Vec::from_iter(replicas.iter().map(describe));
         let cursor = count + history.count(group);
         if let Some(at) = successor::choose(&described, &faults, overrides_pins, cursor) {
-            let to = replicas[at].node_id;
-            info!(shard = group.0, to, "leader: transferring, a link is cut or the disk is slow");
+            let (to, replica) = (replicas[at].node_id, ReplicaId(replicas[at].replica_id));
+            info!(shard = group.0, to, "leader: transferring, this node is slow or a link is cut");
             history.record(group);
-            drop(node_ctx.engine.transfer(group, ReplicaId(replicas[at].replica_id)));
+            match is_forced {
+                true => node_ctx.engine.force_transfer(group, replica),
+                false => drop(node_ctx.engine.transfer(group, replica)),
+            }
             count += 1;
         }
     }
@@ -282,14 +287,14 @@ fn caught_up(status: &Status, replica: ReplicaId) -> bool {
 }
 
 /// Returns the active follower with the highest match index for each group that this node leads,
-/// excluding `without`. One with a cut link or a slow disk is the last choice.
+/// excluding `without`. One that has or had a gray failure is the last choice.
 fn best_targets(
     node_ctx: &NodeContext,
     status: &[(GroupId, Status)],
     without: &BTreeSet<ReplicaId>,
 ) -> BTreeMap<GroupId, ReplicaId> {
     let faults = node_ctx.members.faults();
-    let avoided = ineligible_or(node_ctx, |node| faults.affects(node.0));
+    let avoided = ineligible_or(node_ctx, |node| faults.avoids(node.0));
     let of_group = |(group, status): &(GroupId, Status)| {
         let others = status.progress.iter();
         let eligible = others.filter(|other| other.active && !without.contains(&other.replica));

@@ -167,7 +167,7 @@ impl MapFetcher {
     /// is synced, and requests wait for the map of a split or of a first watch.
     fn follows_log(&self) -> bool {
         let node_ctx = &self.ctx.node_ctx;
-        let is_slow = node_ctx.members.is_disk_slow(node_ctx.node);
+        let is_slow = node_ctx.members.is_slow(node_ctx.node);
         self.ctx.meta_leader().is_some_and(|leader| !is_slow || leader == node_ctx.node.0)
     }
 

@@ -114,6 +114,9 @@ fn waits(map: &ClusterMap) -> bool {
 async fn round(ctx: &ControllerContext, known: &ClusterMap, balances: bool) -> Result<(), Failure> {
     let mut reports = reports::collect(ctx, known).await;
     let is_uneven = ctx.observed.lock().observer.assess(uptime(), known, &mut reports);
+    // A node that leaders avoid looks idle, and must not be given more load for that.
+    let faults = ctx.node_ctx.members.faults();
+    let is_uneven = is_uneven && faults.active.is_empty() && faults.recent.is_empty();
     split_keys::collect_due(ctx, known, &mut reports).await;
     let problems = ctx.observed.lock().observer.problems(uptime(), known, &reports);
     *ctx.node_ctx.sharding_problems.lock() = problems;

@@ -14,8 +14,8 @@ mod storage;
 pub mod superseded;
 
 pub use identity::{
-    ClusterIdentity, DataDir, Identity, IdentityError, IdentityRecord, NO_ID, open_offline,
-    replaced_error,
+    ClusterIdentity, DataDir, IDENTITY_FILE, Identity, IdentityError, IdentityRecord, NO_ID,
+    open_offline, replaced_error,
 };
 pub use membership::{RemovalReason, local_map_node, unsupported_version};
 pub use storage::{MAP_RECORD, NodeStorage, OpenFailure, backend_of, open_storage};

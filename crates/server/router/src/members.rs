@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use quorate_gossip::{Fault, Faults, SLOW_SYNC_MS};
+use quorate_gossip::{Faults, SLOW_SYNC_MS, Slowness};
 use quorate_proto::limits::RETENTION_BYTES_DEFAULT;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{DiskShortage, GossipRecord};
-use quorate_proto::v1::{DiskLevel, MapReplica, MemberState, MemberStatus};
+use quorate_proto::v1::{DiskLevel, MapReplica, MemberState, MemberStatus, SlowCause};
 use quorate_raft::NodeId;
 use tokio::time::Instant;
 
@@ -92,17 +92,23 @@ impl MemberHints {
         self.faults.load_full()
     }
 
-    /// Returns whether the disk of a node, which may be this one, is much slower than most others.
+    /// Returns whether a node, which may be this one, is much slower than most others.
     #[must_use]
-    pub fn is_disk_slow(&self, node: NodeId) -> bool {
-        self.faults.load().active.contains(&Fault::SlowDisk(node.0))
+    pub fn is_slow(&self, node: NodeId) -> bool {
+        self.faults.load().is_slow(node.0)
     }
 
-    /// Returns how long a node's syncs take, if its disk is slow.
+    /// Returns the details of a slow node, or the default for any other.
     #[must_use]
-    pub fn slow_sync(&self, node: NodeId) -> Option<Duration> {
-        let sync_ms = self.hints.load().get(&node)?.record.sync_ms;
-        (sync_ms > 0 && self.is_disk_slow(node)).then(|| Duration::from_millis(sync_ms.into()))
+    pub fn slowness(&self, node: NodeId) -> Slowness {
+        self.faults.load().slow.get(&node.0).copied().unwrap_or_default()
+    }
+
+    /// Ranks a node as healthy (0), recently slow, or slow.
+    #[must_use]
+    pub fn slowness_rank(&self, node: NodeId) -> u8 {
+        let faults = self.faults.load();
+        u8::from(faults.was_slow(node.0)) + u8::from(faults.is_slow(node.0))
     }
 
     /// Returns whether a live node reports syncs that may make its disk count as slow.
@@ -205,6 +211,8 @@ impl MemberHints {
         let Some(Hint { record, state_since, .. }) = hints.get(&node) else {
             return MemberStatus { node_id: node.0, ..MemberStatus::default() };
         };
+        let (faults, cause) = (self.faults.load(), self.slowness(node).cause);
+        let sync = Some(Duration::from_millis(record.sync_ms.into())).filter(|it| !it.is_zero());
         MemberStatus {
             node_id: node.0,
             state: record.state,
@@ -213,8 +221,10 @@ impl MemberHints {
             load: record.load,
             free_bytes: record.free_bytes,
             cannot_reach: record.cannot_reach.clone(),
-            slow_sync: self.slow_sync(node).and_then(|it| it.try_into().ok()),
-            avoided_by_leaders: self.faults.load().avoids(node.0),
+            slow_sync: sync.filter(|_| cause == SlowCause::Syncs).and_then(|it| it.try_into().ok()),
+            avoided_by_leaders: faults.avoids(node.0),
+            slow_cause: cause.into(),
+            faulty_links: faults.faulty_links(node.0).collect(),
         }
     }
 }

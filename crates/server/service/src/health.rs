@@ -165,6 +165,9 @@ impl Health {
         self.check_live()?;
         self.reach.borrow().clone()?;
         self.check_only_copies()?;
+        if self.cell.get().is_some_and(|it| it.members.slowness(it.node).is_unresponsive) {
+            return Err("its messages to and from the other nodes are late or lost".into());
+        }
         match self.cell.authorizer.is_confirmed() {
             true => Ok(()),
             false => Err("the meta group has not confirmed users and roles (--auth-lease)".into()),

@@ -1,13 +1,13 @@
 //! Merging and spreading records.
 //!
-//! Each node pushes a change of liveness, links or sync time, or a new epoch, once. That reaches
-//! most nodes quickly. The comparison in each probe delivers the rest, so nothing is retransmitted.
+//! Each node pushes a change of liveness, links or delays, or a new epoch, once. That reaches most
+//! nodes quickly. The comparison in each probe delivers the rest, so nothing is retransmitted.
 
 use quorate_proto::raft::v1::{GossipMessage, GossipRecord};
 use quorate_proto::v1::MemberState;
 use rand::seq::SliceRandom;
 
-use super::{CANNOT_REACH_MAX, Detector, Suspicion};
+use super::{Detector, PEERS_LISTED_MAX, Suspicion};
 use crate::table::rank;
 
 /// The limit on the records of one message. Later comparisons deliver the others.
@@ -52,7 +52,7 @@ impl Detector {
             // Find out whether only this node's connection is down.
             self.due.insert(node);
         }
-        record.cannot_reach.truncate(CANNOT_REACH_MAX);
+        record.cannot_reach.truncate(PEERS_LISTED_MAX);
         self.store(record);
     }
 
@@ -60,7 +60,9 @@ impl Detector {
     pub(super) fn store(&mut self, record: GossipRecord) {
         let health = |it: &GossipRecord| (it.version, it.state, it.sync_ms);
         let differs = |it: &GossipRecord| {
-            health(it) != health(&record) || it.cannot_reach != record.cannot_reach
+            health(it) != health(&record)
+                || it.cannot_reach != record.cannot_reach
+                || it.delays != record.delays
         };
         // A node that has just started learns of every member, which is not news to the others.
         let known = self.table.get(record.node_id).filter(|known| rank(known) > (0, 0, 0));

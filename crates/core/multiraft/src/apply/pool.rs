@@ -40,6 +40,7 @@ use crate::replica::group::CommittedEntry;
 use crate::replica::handle::damage::StateDamage;
 use crate::replica::snapshots::StagedSnapshots;
 use crate::request::{ProposalOutcome, respond_all};
+use crate::sync_timer::{SyncTimer, Timing};
 
 /// Batched responses older than this are sent before the next entry is applied, since applying may
 /// read from disk.
@@ -107,6 +108,8 @@ pub(crate) enum ApplyInput {
     Pin { group: GroupId, reply: oneshot::Sender<Result<SnapshotSource, StorageError>> },
     /// Memory was released, so parked inputs may fit in the delta budget.
     Resume,
+    /// Waits in the queue as entries do, to measure their delay.
+    Probe(Timing),
     /// Exit after handling the earlier inputs.
     Stop,
 }
@@ -153,12 +156,22 @@ pub(crate) struct Applier {
 /// A handle to the apply threads.
 pub(crate) struct ApplyPool {
     threads: Vec<Arc<Inbox<ApplyInput>>>,
+    probes: Arc<SyncTimer>,
 }
 
 impl ApplyPool {
     pub(crate) fn new(threads: usize) -> Self {
         let inbox = || Arc::new(Inbox::new(usize::MAX));
-        Self { threads: (0..threads).map(|_| inbox()).collect() }
+        Self { threads: (0..threads).map(|_| inbox()).collect(), probes: Arc::default() }
+    }
+
+    /// Returns the delay of the slowest thread's probe, and sends new ones if all have arrived.
+    pub(crate) fn sample_delay(&self) -> Duration {
+        let delay = self.probes.sample();
+        if self.probes.is_idle_for(Duration::ZERO) {
+            self.threads.iter().for_each(|it| it.complete(ApplyInput::Probe(self.probes.start())));
+        }
+        delay
     }
 
     fn thread(&self, group: GroupId) -> usize {
@@ -215,6 +228,7 @@ impl ApplyThread {
             for input in inputs.drain(..) {
                 match input {
                     ApplyInput::Stop => stop = true,
+                    ApplyInput::Probe(_) => parked.push_back(input),
                     _ if input.parked_for().is_some() => parked.push_back(input),
                     ApplyInput::Remove(group) => {
                         parked.retain(|input| input.parked_for() != Some(group));
@@ -309,6 +323,7 @@ impl ApplyThread {
                     let _ = reply.send(applier.store.pin_snapshot());
                 }
             }
+            ApplyInput::Probe(timing) => drop(timing),
             ApplyInput::Resume => {}
             ApplyInput::Stop => unreachable!("the thread ends before it handles a stop"),
         }

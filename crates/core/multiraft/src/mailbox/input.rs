@@ -46,6 +46,7 @@ pub(crate) enum Input {
     Transfer {
         group: GroupId,
         to: ReplicaId,
+        is_forced: bool,
         done: oneshot::Sender<Result<(), TransferError>>,
     },
     Campaign(GroupId),

@@ -1,7 +1,7 @@
 //! The severity of each kind of problem, and what an operator should do about it.
 
 use quorate_proto::v1::ProblemSeverity::{Critical, Notice, Warning};
-use quorate_proto::v1::{NodePhase, Problem};
+use quorate_proto::v1::{NodePhase, Problem, SlowCause};
 
 use super::NodeView;
 use crate::gaps::GapKind;
@@ -15,6 +15,8 @@ pub(super) enum Cause {
     Storage,
     DiskFull,
     SlowDisk,
+    Stalled,
+    Late,
     Unstable,
     Phase,
     Removable,
@@ -41,8 +43,12 @@ impl Cause {
             Ok(it) if !it.live || it.phase() == NodePhase::StorageFailed => Self::Storage,
             Ok(it) if !it.ready => Self::Phase,
             Ok(it) if it.disk.is_some_and(|disk| disk.writes_refused) => Self::DiskFull,
-            _ if node.slow_sync().is_some() => Self::SlowDisk,
-            _ => Self::Link,
+            _ => match node.slow_cause() {
+                SlowCause::Syncs | SlowCause::Backlog => Self::SlowDisk,
+                SlowCause::Stalls => Self::Stalled,
+                SlowCause::Messages => Self::Late,
+                SlowCause::Unspecified => Self::Link,
+            },
         }
     }
 
@@ -83,8 +89,18 @@ impl Cause {
                 "Check the disk with `iostat -x 1`, and stop its other writers or replace it. \
                  Stop no other node meanwhile; see docs/gray-failures.md.",
             ),
+            Self::Stalled => (
+                Warning,
+                "Check the node's CPU limit, its swapping, and the other load on its host. Stop \
+                 no other node meanwhile; see docs/gray-failures.md.",
+            ),
+            Self::Late => (
+                Warning,
+                "Check the node's network for packet loss, a wrong MTU and saturation. Stop no \
+                 other node meanwhile; see docs/gray-failures.md.",
+            ),
             Self::Unstable => {
-                (Notice, "Wait up to three minutes. The node's log names the link or the disk.")
+                (Notice, "Wait up to five minutes. The node's log names the link or the cause.")
             }
             Self::Phase => (Notice, "Wait. If this lasts, the node's log says what it waits for."),
             Self::Removable => {

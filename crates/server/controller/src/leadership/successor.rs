@@ -1,6 +1,6 @@
-//! Chooses the next leader of a group whose leader has a cut link or a slow disk.
+//! Chooses the next leader of a group whose leader is slow or has a faulty link.
 
-use quorate_gossip::{Fault, Faults};
+use quorate_gossip::Faults;
 
 /// A voter, as the group's leader sees it.
 #[derive(Clone, Copy)]
@@ -22,9 +22,8 @@ pub(super) fn choose(
     overrides_pins: bool,
     cursor: usize,
 ) -> Option<usize> {
-    // An election that needs a slow disk may time out, and its winner would commit no faster.
-    let is_prompt =
-        |it: &&Voter| it.is_active && !faults.active.contains(&Fault::SlowDisk(it.node));
+    // An election that needs a slow node may time out, and its winner would commit no faster.
+    let is_prompt = |it: &&Voter| it.is_active && !faults.is_slow(it.node);
     if voters.iter().filter(is_prompt).count() * 2 <= voters.len() {
         return None;
     }
@@ -40,7 +39,7 @@ pub(super) fn choose(
 
 #[cfg(test)]
 mod tests {
-    use Fault::{CutLink, SlowDisk};
+    use quorate_gossip::Fault::{self, Link, SlowNode};
 
     use super::*;
 
@@ -62,31 +61,31 @@ mod tests {
 
     #[test]
     fn leaders_spread_over_the_voters_without_a_fault() {
-        assert_eq!(successors(&voters(3), &[CutLink(0, 1)], &[]), [2, 2, 2]);
-        assert_eq!(successors(&voters(5), &[CutLink(0, 1)], &[]), [2, 3, 4]);
-        assert_eq!(successors(&voters(3), &[CutLink(0, 7)], &[]), [1, 2, 1]);
-        assert_eq!(successors(&voters(3), &[SlowDisk(1)], &[]), [0, 0, 0], "it is preferred");
-        assert!(successors(&voters(3), &[CutLink(0, 1), CutLink(2, 7)], &[]).is_empty());
+        assert_eq!(successors(&voters(3), &[Link(0, 1)], &[]), [2, 2, 2]);
+        assert_eq!(successors(&voters(5), &[Link(0, 1)], &[]), [2, 3, 4]);
+        assert_eq!(successors(&voters(3), &[Link(0, 7)], &[]), [1, 2, 1]);
+        assert_eq!(successors(&voters(3), &[SlowNode(1)], &[]), [0, 0, 0], "it is preferred");
+        assert!(successors(&voters(3), &[Link(0, 1), Link(2, 7)], &[]).is_empty());
     }
 
     #[test]
     fn a_voter_with_a_recent_fault_is_the_last_choice() {
-        assert_eq!(successors(&voters(3), &[SlowDisk(1)], &[SlowDisk(0)]), [2, 2, 2]);
-        assert_eq!(successors(&voters(3), &[CutLink(1, 2)], &[CutLink(0, 1)]), [0, 0, 0]);
+        assert_eq!(successors(&voters(3), &[SlowNode(1)], &[SlowNode(0)]), [2, 2, 2]);
+        assert_eq!(successors(&voters(3), &[Link(1, 2)], &[Link(0, 1)]), [0, 0, 0]);
     }
 
     #[test]
-    fn a_slow_leader_stays_if_the_majority_needs_its_disk() {
+    fn a_slow_leader_stays_if_the_majority_needs_it() {
         let mut voters = voters(3);
         voters[1].is_ready = false;
-        assert_eq!(successors(&voters, &[SlowDisk(0)], &[]), [2, 2, 2]);
+        assert_eq!(successors(&voters, &[SlowNode(0)], &[]), [2, 2, 2]);
         voters[1].is_active = false;
-        assert!(successors(&voters, &[SlowDisk(0)], &[]).is_empty());
+        assert!(successors(&voters, &[SlowNode(0)], &[]).is_empty());
     }
 
     #[test]
     fn a_pin_is_overridden_only_on_request_and_as_a_last_resort() {
-        let (mut voters, faults) = (voters(3), faults(&[SlowDisk(0)], &[]));
+        let (mut voters, faults) = (voters(3), faults(&[SlowNode(0)], &[]));
         voters[1].is_allowed = false;
         assert_eq!([false, true].map(|it| choose(&voters, &faults, it, 0)), [Some(2); 2]);
         voters[2].is_allowed = false;

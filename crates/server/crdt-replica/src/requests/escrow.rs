@@ -109,7 +109,7 @@ impl<'a> Subtraction<'a> {
             .map(|(id, donor)| (counter.rights(*id), donor.node))
             .filter(|(rights, _)| *rights > 0)
             .collect();
-        let is_fast = |node| !target.node_ctx().members.is_disk_slow(NodeId(node));
+        let is_fast = |node| !target.node_ctx().members.is_slow(NodeId(node));
         donors.sort_by_cached_key(|&(rights, node)| (is_fast(node), rights, node));
         while let Some((_, node)) = donors.pop() {
             let transfer = async {

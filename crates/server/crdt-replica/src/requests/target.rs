@@ -84,9 +84,9 @@ impl<'a> Target<'a> {
         self.context.caller.is_none()
     }
 
-    /// Whether this node's disk is slow, and the request may still be forwarded.
+    /// Whether this node is slow, and the request may still be forwarded.
     pub fn prefers_other_writers(&self) -> bool {
-        !self.is_forwarded() && self.node_ctx().members.is_disk_slow(self.node_ctx().node)
+        !self.is_forwarded() && self.node_ctx().members.is_slow(self.node_ctx().node)
     }
 
     /// Whether `node` is this node, or is connected to it.

@@ -17,7 +17,9 @@ metrics! {
         gossip_sent_bytes: counter,
         /// 1 if this node's disk syncs much more slowly than most others, otherwise 0.
         disk_slow: gauge,
-        /// Leadership transfers that this node started because of its cut link or slow disk.
+        /// 1 while leaders avoid this node because it is or recently was slow, otherwise 0.
+        node_slow: gauge,
+        /// Leadership transfers that this node started because it is slow or has a faulty link.
         leader_evictions: counter,
     }
 }

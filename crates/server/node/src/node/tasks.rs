@@ -87,7 +87,10 @@ impl Node {
         tokio::spawn(scheduler::run(ctx));
         let key = self.credentials.clone();
         self.run_until_stopped(locate::run(node_ctx.clone(), transport.clone(), incarnation, key));
+        let read_delay = Arc::default();
+        self.run_until_stopped(disk_probe::probe_reads(node_ctx.clone(), Arc::clone(&read_delay)));
         let gossip = GossipDriver {
+            read_delay,
             node_ctx: node_ctx.clone(),
             identity: self.identity.clone(),
             transport: transport.clone(),
@@ -129,7 +132,7 @@ impl Node {
             self.health.clone(),
             database.clone(),
         ));
-        self.run_until_stopped(disk_probe::run(node_ctx.clone()));
+        self.run_until_stopped(disk_probe::probe_syncs(node_ctx.clone()));
         self.run_until_stopped(quorate_service::health::log_etcd_warnings(node_ctx.clone()));
         tokio::spawn(self.auth.clone().run(node_ctx.clone()));
         if let Some(audit) = self.cell.authorizer.audit() {

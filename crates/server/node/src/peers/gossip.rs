@@ -1,5 +1,6 @@
 //! Drives the failure detector, and publishes its view as the node's member hints.
 
+mod delays;
 mod faults;
 mod shortage;
 
@@ -8,10 +9,11 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prost::Message;
 use quorate_controller::{ConnectedPeers, MapSourceHint, peer_targets};
 use quorate_datadir::Identity;
-use quorate_gossip::{Detector, FaultTracker, Faults, TICKS_PER_PROBE};
+use quorate_gossip::{Detector, FaultTracker, Faults, SAMPLE_INTERVAL, TICKS_PER_PROBE};
 use quorate_proto::raft::v1::{GossipKind, GossipMessage, GossipRecord};
 use quorate_proto::v1::MemberState;
 use quorate_proto::version::GOSSIP_LEVEL;
@@ -24,6 +26,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tracing::info;
 
+use self::delays::DelaySampler;
 use self::shortage::ShortageMeter;
 use crate::metrics::Metrics;
 
@@ -47,6 +50,8 @@ pub(crate) struct GossipDriver {
     pub peers: Arc<ConnectedPeers>,
     pub map_source: Arc<MapSourceHint>,
     pub metrics: Arc<Metrics>,
+    /// How long reads wait for a slow disk.
+    pub read_delay: Arc<Mutex<Duration>>,
 }
 
 impl GossipDriver {
@@ -70,6 +75,8 @@ impl GossipDriver {
         let mut published_at = Instant::now();
         let mut shortage = ShortageMeter::new(Instant::now());
         let mut tracker = FaultTracker::default();
+        let (mut samples, mut delays) =
+            (interval(SAMPLE_INTERVAL), DelaySampler::new(self.read_delay.clone()));
         loop {
             tokio::select! {
                 Some((from, message)) = inbox.recv() => {
@@ -92,9 +99,14 @@ impl GossipDriver {
                     // A link that falls silent sends no notification.
                     self.apply_connections(&mut detector);
                     detector.tick();
-                    // Counting ticks keeps a pause of this process from confirming a fault.
-                    let found = tracker.observe(detector.records(), ticks.period());
+                    // The limit keeps a pause of this process from confirming a fault.
+                    let elapsed = ticks.period() + due.elapsed().min(ticks.period());
+                    let found = tracker.observe(detector.records(), elapsed);
                     faults::publish(node_ctx, &self.metrics, &detector, found);
+                }
+                due = samples.tick() => {
+                    let found = delays.sample(node_ctx, &self.transport, &detector, due);
+                    detector.set_delays(found);
                 }
                 _ = measurements.tick() => {
                     let free_bytes = node_ctx.disk.space().map_or(0, |space| space.free);

@@ -43,6 +43,7 @@ pub fn contact(node_ctx: &NodeContext, node: NodeId) -> Contact {
 pub fn is_suspect(node_ctx: &NodeContext, peer: NodeId) -> bool {
     !is_linked(node_ctx, peer)
         || node_ctx.members.is_down(peer)
+        || node_ctx.members.slowness(peer).is_unresponsive
         || node_ctx.observations.is_silent(peer)
 }
 
@@ -69,7 +70,7 @@ pub fn is_impaired(node_ctx: &NodeContext, shard: &ReplicaHandle, leadership: Le
     if leadership.leader == Some(node_ctx.node) {
         return false;
     }
-    match node_ctx.members.is_disk_slow(node_ctx.node) {
+    match node_ctx.members.is_slow(node_ctx.node) {
         true => has_healthy_voter(node_ctx, shard),
         false => is_cut_off(node_ctx, shard, leadership),
     }
@@ -98,6 +99,6 @@ pub(super) fn is_cut(node_ctx: &NodeContext, peer: NodeId) -> bool {
 
 fn has_healthy_voter(node_ctx: &NodeContext, shard: &ReplicaHandle) -> bool {
     shard.members().voters().map(|voter| voter.node).any(|node| {
-        node != node_ctx.node && is_linked(node_ctx, node) && !node_ctx.members.is_disk_slow(node)
+        node != node_ctx.node && is_linked(node_ctx, node) && !node_ctx.members.is_slow(node)
     })
 }

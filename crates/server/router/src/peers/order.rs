@@ -96,9 +96,9 @@ fn other_nodes(node_ctx: &NodeContext, replicas: &[MapReplica]) -> Vec<NodeId> {
     nodes.filter(|node| *node != node_ctx.node).collect()
 }
 
-/// The known leader, voters in map order (preferred leader first), learners, nodes with a slow
-/// disk, replicas that have just failed, and nodes that may not respond. Within each class, loaded
-/// nodes come last. A node behind a cut link is left out if there is another.
+/// The known leader, voters in map order (preferred leader first), learners, nodes that are or
+/// were slow, replicas that have just failed, and nodes that may not respond. Within each class,
+/// loaded nodes come last. A node behind a cut link is left out if there is another.
 pub(super) fn by_health(
     node_ctx: &NodeContext,
     shard: GroupId,
@@ -119,7 +119,7 @@ pub(super) fn by_health(
             is_suspect(node_ctx, node),
             seen.setback(shard, node, Setback::Failed).is_some(),
             Some(node) != leader,
-            members.is_disk_slow(node),
+            members.slowness_rank(node),
             !voters(replicas).any(|voter| voter.node_id == node.0),
             members.is_loaded(node),
         )
@@ -141,7 +141,7 @@ pub(super) fn by_distance(
         let pair = map.node(node_ctx.node).zip(map.node(node));
         (
             is_suspect(node_ctx, node) || (node_ctx.is_draining)(node),
-            node_ctx.members.is_disk_slow(node),
+            node_ctx.members.slowness_rank(node),
             Reverse(pair.map(|(own, other)| closeness(own, other))),
             node_ctx.members.is_loaded(node),
         )

@@ -88,7 +88,7 @@ pub async fn propose_local(
         }
         // A former leader whose disk hangs never applies the entry. Its successor answers a retry.
         if peers::is_impaired(node_ctx, shard, shard.leadership()) {
-            let when = "when the leader moved away from a slow disk or a cut link";
+            let when = "when the leader moved away from a slow node or a cut link";
             return Err(unknown(shard.group, Code::Unknown, when));
         }
     };

@@ -46,14 +46,14 @@ async fn read(node: &Node, timeout: &str, level: ReadLevel) -> Result<(u64, Read
 fn a_slow_replica_forwards_every_level_but_stale() {
     use ReadLevel::{Bounded, Lease, Linearizable, Session, Stale};
     run_at_voter(async |voter| {
-        report(voter, &[], &[Fault::SlowDisk(2)]);
+        report(voter, &[], &[Fault::SlowNode(2)]);
         remember_leader(voter, 1);
         for level in [Linearizable, Lease, Session, Bounded] {
             assert_eq!(read(voter, "20S", level).await, Ok((1, level)));
         }
         assert_eq!(read(voter, "20S", Stale).await, Ok((2, Stale)));
 
-        report(voter, &[1, 3], &[Fault::SlowDisk(2)]);
+        report(voter, &[1, 3], &[Fault::SlowNode(2)]);
         assert_eq!(read(voter, "20S", Session).await, Ok((2, Session)), "no other is in reach");
     });
 }
@@ -78,7 +78,7 @@ fn a_replica_without_a_leader_forwards_only_if_a_link_is_cut() {
 #[test]
 fn a_scan_passes_a_silent_replica() {
     run_at_voter(async |voter| {
-        report(voter, &[], &[Fault::SlowDisk(2)]);
+        report(voter, &[], &[Fault::SlowNode(2)]);
         remember_leader(voter, 3);
         assert_eq!(page(voter.scan("6S", ScanRequest::default()).await).await.0, ["k"]);
         assert!(voter.shared.observations.is_silent(NodeId(3)));
@@ -90,9 +90,9 @@ fn slow_replicas_are_tried_after_healthy_ones_and_before_silent_ones() {
     block_on(async {
         let node = Node::with(9, (1..=3).map(|id| MapNode { id, ..holder("") }).collect(), |_| {});
         for [healthy, slow, silent] in [[1, 2, 3], [3, 2, 1], [2, 1, 3]] {
-            report(&node, &[silent], &[Fault::SlowDisk(slow)]);
+            report(&node, &[silent], &[Fault::SlowNode(slow)]);
             assert_eq!(peers::next_hop(&node.shared, GroupId(1)), Some(NodeId(healthy)));
-            report(&node, &[healthy, silent], &[Fault::SlowDisk(slow)]);
+            report(&node, &[healthy, silent], &[Fault::SlowNode(slow)]);
             assert_eq!(peers::next_hop(&node.shared, GroupId(1)), Some(NodeId(slow)));
         }
         node.stop();

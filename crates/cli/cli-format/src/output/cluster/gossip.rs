@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::output::json::Object;
 use crate::output::table::{Align, Column};
 use crate::output::view::{ClusterView, NodeView, node_names};
-use crate::output::wire::{GetStatusResponse, MemberState, MemberStatus};
+use crate::output::wire::{GetStatusResponse, MemberState, MemberStatus, SlowCause};
 
 pub(super) const COLUMNS: [Column; 3] =
     [Column("GOSSIP", Align::Left), Column("LOAD", Align::Right), Column("EPOCH", Align::Right)];
@@ -44,6 +44,7 @@ impl<'a> Gossip<'a> {
             .with("free_bytes", member.free_bytes)
             .with("cannot_reach_node_ids", member.cannot_reach.clone())
             .with("slow_disk", member.slow_sync.is_some())
+            .with("slow_cause", slow_cause(member))
             .with("avoided_by_leaders", member.avoided_by_leaders);
         Some(object.into())
     }
@@ -64,6 +65,16 @@ impl<'a> Gossip<'a> {
 
     fn member(&self, node: &NodeView) -> Option<&MemberStatus> {
         self.0.iter().find(|member| Some(member.node_id) == node.id)
+    }
+}
+
+fn slow_cause(member: &MemberStatus) -> Option<&'static str> {
+    match member.slow_cause() {
+        SlowCause::Unspecified => None,
+        SlowCause::Syncs => Some("syncs"),
+        SlowCause::Backlog => Some("backlog"),
+        SlowCause::Stalls => Some("stalls"),
+        SlowCause::Messages => Some("messages"),
     }
 }
 
