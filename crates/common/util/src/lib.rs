@@ -5,6 +5,7 @@ pub mod future;
 pub mod json;
 pub mod pinned;
 pub mod platform;
+pub mod time_limit;
 pub mod time_slice;
 pub mod token_bucket;
 pub mod units;
