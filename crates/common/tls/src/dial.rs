@@ -1,6 +1,7 @@
 //! The client side of a connection.
 
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -120,7 +121,7 @@ impl Dialer {
         endpoint: &'a Endpoint,
     ) -> Pin<Box<dyn Future<Output = Result<Channel, tonic::transport::Error>> + Send + 'a>> {
         // An `async fn` would put a copy of the HTTP/2 client into each calling crate.
-        match self.service() {
+        match self.service(endpoint) {
             Some(service) => Box::pin(endpoint.connect_with_connector(service)),
             None => Box::pin(endpoint.connect()),
         }
@@ -129,15 +130,16 @@ impl Dialer {
     /// Returns a channel that connects on first use.
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
-        match self.service() {
+        match self.service(endpoint) {
             Some(service) => endpoint.connect_with_connector_lazy(service),
             None => endpoint.connect_lazy(),
         }
     }
 
     /// Returns `None` if tonic's own connector suffices.
-    fn service(&self) -> Option<DialService> {
-        (self.has_tls() || firewall::is_enabled()).then(|| DialService(self.0.clone()))
+    fn service(&self, endpoint: &Endpoint) -> Option<DialService> {
+        let is_name = host_of(endpoint.uri()).parse::<IpAddr>().is_err();
+        (self.has_tls() || is_name || firewall::is_enabled()).then(|| DialService(self.0.clone()))
     }
 }
 
@@ -198,8 +200,8 @@ impl Service<Uri> for DialService {
     fn call(&mut self, address: Uri) -> Self::Future {
         let connector = self.0.clone();
         Box::pin(async move {
-            let host = address.host().unwrap_or_default().trim_matches(['[', ']']);
-            let port = address.port_u16().unwrap_or(443);
+            let host = host_of(&address);
+            let port = address.port_u16().unwrap_or(if connector.is_some() { 443 } else { 80 });
             firewall::check(port)?;
             let stream = match connector {
                 Some(connector) => connector.open(host, port).await?,
@@ -208,6 +210,10 @@ impl Service<Uri> for DialService {
             Ok(TokioIo::new(stream.filtered(port)))
         })
     }
+}
+
+fn host_of(address: &Uri) -> &str {
+    address.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
 async fn open_tcp(host: &str, port: u16) -> io::Result<TcpStream> {

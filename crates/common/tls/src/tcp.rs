@@ -1,10 +1,13 @@
 //! TCP connections to a host with several addresses.
 
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+
+use crate::lookup::lookup;
 
 /// The head start of each address over the next, as in RFC 8305.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -12,7 +15,11 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Connects to the first address of `host` that accepts. [`TcpStream::connect`] would spend the
 /// caller's whole timeout on an address that drops packets.
 pub(crate) async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
-    first_success(lookup_host((host, port)).await?.map(TcpStream::connect).collect()).await
+    if let Ok(address) = host.parse::<IpAddr>() {
+        return TcpStream::connect((address, port)).await;
+    }
+    let addresses = lookup(format!("{host}:{port}")).await?;
+    first_success(addresses.into_iter().map(TcpStream::connect).collect()).await
 }
 
 /// Starts each attempt when the previous one has failed or has had its head start.

@@ -159,7 +159,7 @@ impl<'a> Joiner<'a> {
     /// joining.
     async fn ask_all(&mut self, request: AskRequest) -> JoinResult {
         let request = self.complete(request);
-        let addresses = super::resolve::expand(self.addresses(), tokio::net::lookup_host).await;
+        let addresses = super::resolve::expand(self.addresses(), quorate_tls::lookup).await;
         let asked = addresses.iter().map(|address| {
             let asked = quorate_transport::ask(address, request.clone(), self.credentials);
             tokio::time::timeout(JOIN_TIMEOUT, asked)

@@ -46,7 +46,7 @@ pub async fn run(
         }
         transport.suggest_reported_addresses();
         let names = node_ctx.config.join.iter().map(ToString::to_string).collect();
-        let mut addresses = expand(names, tokio::net::lookup_host).await;
+        let mut addresses = expand(names, quorate_tls::lookup).await;
         addresses.remove(&request.peer_address);
         addresses.retain(|at| !peers.iter().any(|peer| peer.connected && peer.address == *at));
         let chosen = addresses.into_iter().choose_multiple(&mut rand::rng(), ASKS_PER_ROUND);
