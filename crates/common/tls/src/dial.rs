@@ -5,11 +5,12 @@ use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -19,6 +20,9 @@ use crate::name::CertIdentity;
 use crate::peer_rules::PeerRules;
 use crate::stream::{MaybeTlsStream, Validity};
 use crate::{explain, firewall};
+
+/// How many round trips TLS may add to the connect timeout, each as long as opening TCP took.
+const TLS_ROUND_TRIPS: u32 = 2;
 
 /// Opens connections. The default has no TLS.
 #[derive(Clone, Debug, Default)]
@@ -112,7 +116,14 @@ impl Dialer {
         self.0.is_some()
     }
 
-    /// Connects to an endpoint, whose scheme must be `http` even with TLS.
+    /// Returns how long connecting can take at most, given the endpoint's connect timeout.
+    #[must_use]
+    pub fn time_max(&self, connect_timeout: Duration) -> Duration {
+        connect_timeout.saturating_mul(if self.has_tls() { 1 + TLS_ROUND_TRIPS } else { 1 })
+    }
+
+    /// Connects to an endpoint, whose scheme must be `http` even with TLS. On a slow path, the TLS
+    /// handshake may continue beyond the endpoint's connect timeout.
     ///
     /// # Errors
     /// The connection or the handshake failed. The root cause has a readable message.
@@ -122,7 +133,9 @@ impl Dialer {
     ) -> Pin<Box<dyn Future<Output = Result<Channel, tonic::transport::Error>> + Send + 'a>> {
         // An `async fn` would put a copy of the HTTP/2 client into each calling crate.
         match self.service(endpoint) {
-            Some(service) => Box::pin(endpoint.connect_with_connector(service)),
+            Some((service, endpoint)) => {
+                Box::pin(async move { endpoint.connect_with_connector(service).await })
+            }
             None => Box::pin(endpoint.connect()),
         }
     }
@@ -131,34 +144,39 @@ impl Dialer {
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint) -> Channel {
         match self.service(endpoint) {
-            Some(service) => endpoint.connect_with_connector_lazy(service),
+            Some((service, endpoint)) => endpoint.connect_with_connector_lazy(service),
             None => endpoint.connect_lazy(),
         }
     }
 
-    /// Returns `None` if tonic's own connector suffices.
-    fn service(&self, endpoint: &Endpoint) -> Option<DialService> {
+    /// Returns `None` if tonic's own connector suffices. The service takes over the connect timeout
+    /// from the returned endpoint.
+    fn service(&self, endpoint: &Endpoint) -> Option<(DialService, Endpoint)> {
         let is_name = host_of(endpoint.uri()).parse::<IpAddr>().is_err();
-        (self.has_tls() || is_name || firewall::is_enabled()).then(|| DialService(self.0.clone()))
+        (self.has_tls() || is_name || firewall::is_enabled()).then(|| {
+            let limit = endpoint.get_connect_timeout().unwrap_or(Duration::MAX);
+            let service = DialService { connector: self.0.clone(), limit };
+            (service, endpoint.clone().connect_timeout(self.time_max(limit)))
+        })
     }
 }
 
 impl Connector {
-    async fn open(self, host: &str, port: u16) -> io::Result<MaybeTlsStream> {
-        let dial = || open_tcp(host, port);
+    async fn open(self, tcp: TcpStream, host: &str, port: u16) -> io::Result<MaybeTlsStream> {
         let (id, plain_until, rules) = match &self.expected {
             ExpectedServer::Host(name) => {
-                return self.to_host(dial().await?, name.as_ref(), host).await;
+                return self.to_host(tcp, name.as_ref(), host).await;
             }
             ExpectedServer::Node { id, plain_until, rules } => (*id, *plain_until, rules),
         };
         let tls = TlsConnector::from(self.certificates.loaded().to_node.clone());
         // The name is sent as SNI, but not verified.
         let name = server("quorate.internal").map_err(io::Error::other)?;
-        let stream = match (tls.connect(name, dial().await?).await, plain_until) {
+        let stream = match (tls.connect(name, tcp).await, plain_until) {
             (Ok(stream), _) => stream,
             (Err(_), Some(until)) if SystemTime::now() < until => {
-                return Ok(MaybeTlsStream::plain(dial().await?, Validity::Migration(until)));
+                let tcp = open_tcp(host, port).await?;
+                return Ok(MaybeTlsStream::plain(tcp, Validity::Migration(until)));
             }
             (Err(error), _) => return Err(failed(error)),
         };
@@ -186,7 +204,10 @@ impl Connector {
 }
 
 /// Opens tonic's connections, with TLS if there is a connector.
-struct DialService(Option<Connector>);
+struct DialService {
+    connector: Option<Connector>,
+    limit: Duration,
+}
 
 impl Service<Uri> for DialService {
     type Response = TokioIo<MaybeTlsStream>;
@@ -198,18 +219,37 @@ impl Service<Uri> for DialService {
     }
 
     fn call(&mut self, address: Uri) -> Self::Future {
-        let connector = self.0.clone();
+        let (connector, limit) = (self.connector.clone(), self.limit);
         Box::pin(async move {
             let host = host_of(&address);
             let port = address.port_u16().unwrap_or(if connector.is_some() { 443 } else { 80 });
             firewall::check(port)?;
-            let stream = match connector {
-                Some(connector) => connector.open(host, port).await?,
-                None => MaybeTlsStream::plain(open_tcp(host, port).await?, Validity::Unlimited),
+            let secure = move |tcp| async move {
+                match connector {
+                    Some(connector) => connector.open(tcp, host, port).await,
+                    None => Ok(MaybeTlsStream::plain(tcp, Validity::Unlimited)),
+                }
             };
+            let stream = open_within(limit, open_tcp(host, port), secure).await?;
             Ok(TokioIo::new(stream.filtered(port)))
         })
     }
+}
+
+/// Runs both steps of connecting. The second gets more time only if the first has shown the path
+/// to be slow, so that a frozen server nearby is still given up after `limit`.
+async fn open_within<T, S, F: Future<Output = io::Result<S>>>(
+    limit: Duration,
+    tcp: impl Future<Output = io::Result<T>>,
+    secure: impl FnOnce(T) -> F,
+) -> io::Result<S> {
+    let late =
+        || io::Error::new(io::ErrorKind::TimedOut, format!("not connected within {limit:?}"));
+    let started = Instant::now();
+    let tcp = timeout(limit, tcp).await.map_err(|_| late())??;
+    let took = started.elapsed();
+    let left = limit.saturating_sub(took).saturating_add(took * TLS_ROUND_TRIPS);
+    timeout(left, secure(tcp)).await.map_err(|_| late())?
 }
 
 fn host_of(address: &Uri) -> &str {
@@ -234,5 +274,23 @@ fn failed(error: io::Error) -> io::Error {
     match error.get_ref() {
         Some(cause) if cause.is::<rustls::Error>() => explain::connection(error),
         _ => io::Error::other(format!("the TLS handshake failed; it may have no TLS ({error})")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn step(millis: u64) -> io::Result<()> {
+        tokio::time::sleep(Duration::from_millis(millis)).await;
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_slow_path_gives_the_handshake_more_time() {
+        for (tcp, tls, opens) in [(1_900, 3_800, true), (1, 2_100, false), (2_100, 0, false)] {
+            let opened = open_within(Duration::from_secs(2), step(tcp), |()| step(tls)).await;
+            assert_eq!(opened.is_ok(), opens, "{tcp} ms and {tls} ms");
+        }
     }
 }

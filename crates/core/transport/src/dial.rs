@@ -10,7 +10,8 @@ use tonic::transport::{Channel, Endpoint, Server};
 
 use super::pace::Pace;
 
-/// The timeout for connecting, from name resolution to the end of the HTTP/2 handshake.
+/// The timeout for connecting, from name resolution to the end of the HTTP/2 handshake. The dialer
+/// extends it for TLS on a slow path.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection is closed after this interval plus the timeout without a response to a ping.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,7 +33,7 @@ pub struct DialError {
 /// connection closes when the channel and its streams are dropped.
 ///
 /// # Errors
-/// The connection fails or takes more than two seconds.
+/// The connection fails or times out.
 pub async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, DialError> {
     connect_at(Pace::FULL, dialer, address).await
 }
@@ -53,7 +54,7 @@ pub(super) async fn connect_at(
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    match tokio::time::timeout(timeout, dialer.connect(&endpoint)).await {
+    match tokio::time::timeout(dialer.time_max(timeout), dialer.connect(&endpoint)).await {
         Ok(Ok(channel)) => Ok(channel),
         Ok(Err(error)) => {
             Err(DialError { message: describe_error(&error), refused: is_refused(&error) })
