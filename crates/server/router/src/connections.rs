@@ -27,6 +27,8 @@ pub const CONNECTIONS_PER_PEER: usize = Pool::ALL.len() * POOL_SIZE + 4;
 /// to 0.3.0 it allowed only that setting, at which a connection therefore counts as busy.
 pub const PEER_STREAMS_FACTOR: u32 = 8;
 
+/// As long as the transport's, so that a node can call every peer to which it has a link.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between pings on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a peer's pools do not grow after a connection could not be opened.
@@ -212,7 +214,7 @@ fn endpoint(pool: Pool, address: &str) -> Result<Endpoint, Failure> {
         Failure::of(Reason::Internal, format!("{address} is not the address of a node: {error}"))
     })?;
     let endpoint = endpoint
-        .connect_timeout(Duration::from_secs(1))
+        .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(Duration::from_secs(5))
