@@ -30,7 +30,8 @@ pub struct TransportConfig {
     pub bulk_queue_bytes: usize,
     /// The maximum frame size, in bytes. A single message may exceed it. Default 1 MiB.
     pub frame_bytes_max: usize,
-    /// Disconnect a peer that reads frames but acknowledges none for this long. Default 5 s.
+    /// Disconnect a peer that reads frames but acknowledges none for this long. Default 5 s. The
+    /// bulk lane adds the time that its oldest frame needs on a slow link.
     pub ack_timeout: Duration,
     /// How long a snapshot transfer may make no progress. Default 15 s.
     pub snapshot_stall_max: Duration,

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use quorate_proto::code::code_name;
 use quorate_tls::Dialer;
+use quorate_util::time_limit::transfer_time;
 use tonic::transport::{Channel, Endpoint, Server};
 
+use super::LinkKind;
 use super::pace::Pace;
 
 /// The timeout for connecting, from name resolution to the end of the HTTP/2 handshake. The dialer
@@ -35,22 +37,28 @@ pub struct DialError {
 /// # Errors
 /// The connection fails or times out.
 pub async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, DialError> {
-    connect_at(Pace::FULL, dialer, address).await
+    connect_at(Pace::FULL, LinkKind::Control, dialer, address).await
 }
 
 /// Like [`connect`], with the timeouts and the interval of pings stretched to `pace`.
+///
+/// A ping queues behind the data sent before it, and hyper counts no other frame as its response.
+/// On a bulk connection it may therefore take as long as a full window, and the caller must watch
+/// the control link to learn of a dead peer in time.
 pub(super) async fn connect_at(
     pace: Pace,
+    lane: LinkKind,
     dialer: &Dialer,
     address: &str,
 ) -> Result<Channel, DialError> {
     let timeout = pace.stretch(CONNECT_TIMEOUT);
+    let queued = if lane == LinkKind::Bulk { u64::from(WINDOW_BYTES) } else { 0 };
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|error| DialError { message: describe_error(&error), refused: false })?
         .connect_timeout(timeout)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(pace.stretch(KEEPALIVE_INTERVAL))
-        .keep_alive_timeout(pace.stretch(KEEPALIVE_TIMEOUT))
+        .keep_alive_timeout(pace.stretch(KEEPALIVE_TIMEOUT) + transfer_time(queued))
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);

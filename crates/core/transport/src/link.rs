@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use quorate_proto::raft::v1 as wire;
 use quorate_util::backoff::Backoff;
+use quorate_util::time_limit::transfer_time;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -211,10 +212,11 @@ impl<Q: LaneQueue> Link<Q> {
     /// Runs one connection, from dialling until it closes.
     async fn connection_to(&self, target: &PeerTarget, at_known_address: bool) -> LinkOutcome {
         let dialer = self.shared.local.credentials.dialer().to_node(self.peer.node.0);
-        let error = match dial::connect_at(self.shared.pace(), &dialer, &target.address).await {
-            Ok(channel) => return self.stream(channel, target, at_known_address).await,
-            Err(error) => error,
-        };
+        let error =
+            match dial::connect_at(self.shared.pace(), self.lane, &dialer, &target.address).await {
+                Ok(channel) => return self.stream(channel, target, at_known_address).await,
+                Err(error) => error,
+            };
         // While no new connection can be made, as in an outage of DNS, a new leader would keep its
         // followers with heartbeats but commit nothing.
         let borrowed = self.peer.control_channel.lock().clone();
@@ -367,10 +369,14 @@ impl<Q: LaneQueue> Link<Q> {
         // Dropping the links of a large cluster that is merely busy would make it busier.
         let silence_max = self.shared.pace().stretch(self.shared.config.ack_timeout);
         let mut check = std::pin::pin!(tokio::time::sleep(silence_max));
+        let mut control_lost = std::pin::pin!(self.peer.control_lost.notified());
         loop {
             tokio::select! {
                 biased;
                 rejection = connection.evicted() => return rejection.message,
+                () = &mut control_lost, if !self.is_control() => {
+                    return "the control link has failed".into();
+                }
                 response = responses.message() => match response {
                     Ok(Some(wire::LinkResponse { content: Some(Content::Ack(ack)) })) => {
                         self.peer.record_activity();
@@ -387,13 +393,23 @@ impl<Q: LaneQueue> Link<Q> {
                 },
                 () = &mut check => {
                     let silent = self.outbox.silent_for().unwrap_or_default();
-                    if silent >= silence_max {
-                        return format!("the peer has acknowledged nothing for {silence_max:?}");
+                    let limit = silence_max + self.frame_time();
+                    if silent >= limit {
+                        return format!("the peer has acknowledged nothing for {limit:?}");
                     }
-                    check.set(tokio::time::sleep(silence_max - silent));
+                    check.set(tokio::time::sleep(silence_max.min(limit - silent)));
                 }
             }
         }
+    }
+
+    /// Returns how long the oldest bulk frame may be under way, since only a whole frame is
+    /// acknowledged. Without a control link, nothing shows that the peer is alive.
+    fn frame_time(&self) -> Duration {
+        if self.is_control() || !self.peer.state.lock().connected {
+            return Duration::ZERO;
+        }
+        transfer_time(self.outbox.oldest_frame_bytes())
     }
 
     fn connected(&self, hello: PeerHello) {
@@ -425,6 +441,7 @@ impl<Q: LaneQueue> Link<Q> {
             return;
         }
         self.peer.state.lock().connected = false;
+        self.peer.control_lost.notify_waiters();
         self.peer.set_error(message);
         self.shared.inbound.peer_disconnected(self.peer.node, message);
     }

@@ -55,6 +55,8 @@ pub(super) struct Peer {
     pub(super) fence: watch::Sender<ProcessFence>,
     /// Makes the control link dial immediately, because a connecting process awaits the result.
     pub(super) probe_now: Notify,
+    /// Ends the bulk link and a snapshot transfer, whose own limits allow for a slow path.
+    pub(super) control_lost: Notify,
     /// Triggers an announcement when this peer connects or disconnects.
     pub(super) announce: Arc<Notify>,
     /// The cached header for requests forwarded to the peer's current process.
@@ -104,6 +106,7 @@ impl Peer {
             node,
             fence,
             probe_now: Notify::new(),
+            control_lost: Notify::new(),
             announce: Arc::clone(&shared.announce),
             configured: Mutex::new(target.clone()),
             seed: Mutex::new(config.seeds.get(&node).cloned()),

@@ -25,9 +25,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::handshake::{HandshakeServer, OnAuthenticated};
 use super::hello::HANDSHAKE_TIMEOUT;
+use super::pace::Pace;
 use super::peer::Peer;
 use super::peer_auth::{Transcript, UNTRUSTED_MESSAGE_CHARS_MAX};
-use super::{TransportState, convert, dial};
+use super::{LinkKind, TransportState, convert, dial};
 
 /// The largest chunk on the wire, in bytes. Larger chunks from the source are split.
 pub const CHUNK_BYTES_MAX: usize = 256 * 1024;
@@ -169,7 +170,7 @@ impl SnapshotPermit {
     ) -> Result<u64, SnapshotError> {
         let target = self.peer.target();
         let dialer = self.shared.local.credentials.dialer().to_node(self.peer.node.0);
-        let channel = dial::connect(&dialer, &target.address)
+        let channel = dial::connect_at(Pace::FULL, LinkKind::Bulk, &dialer, &target.address)
             .await
             .map_err(|error| SnapshotError::Disconnected(error.message))?;
         let hello = self.shared.hello(self.peer.node, target.incarnation, wire::Lane::Snapshot);
@@ -220,6 +221,9 @@ impl SnapshotPermit {
             biased;
             answered = responding => Some(answered),
             () = progress.stalled(stall_max) => None,
+            () = self.peer.control_lost.notified() => {
+                Some(Err(SnapshotError::Disconnected("the control link has failed".to_owned())))
+            }
         };
         // This stops the reader at its next chunk. A read error is the root cause, so it wins.
         drop(waiting);

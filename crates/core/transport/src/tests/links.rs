@@ -201,6 +201,8 @@ fn a_peer_that_does_not_read_is_bounded_and_cut_off() {
     let node = fixture.start(0, mine, &targets, &|config| {
         config.bulk_queue_bytes = queue_bytes;
         config.ack_timeout = Duration::from_millis(1_500);
+        // A larger frame would be given more time.
+        config.frame_bytes_max = 16 * 1024;
     });
     node.recorder.wait_connected(NodeId(2));
     // Small ones may fill the whole queue.
