@@ -164,14 +164,15 @@ async fn probe(
     free_bytes: u64,
 ) -> Result<Option<String>, JoinError> {
     let (node_ctx, address, started) = (&ctx.node_ctx, &node.peer_address, Instant::now());
+    let patience = RPC_TIMEOUT.max(node_ctx.config.election_min);
     let asked =
-        timeout(RPC_TIMEOUT, quorate_transport::ask(address, ctx.ask_request(), &ctx.credentials));
+        timeout(patience, quorate_transport::ask(address, ctx.ask_request(), &ctx.credentials));
     let response = match asked.await {
         Ok(Ok(other)) if other.incarnation != node.incarnation => {
             Err(format!("the address belongs to node {}", other.node_id))
         }
         Ok(response) => response,
-        Err(_) => Err(format!("no response within {RPC_TIMEOUT:?}")),
+        Err(_) => Err(format!("no response within {patience:?}")),
     };
     let me = ctx.node_id();
     let response = response.map_err(|why| {

@@ -45,6 +45,7 @@ use quorate_process::Fatal;
 use quorate_proto::v1::ClusterMap;
 use quorate_raft::NodeId;
 use quorate_transport::PeerCredentials;
+use quorate_util::time_limit::TimeLimit;
 use rand::seq::IteratorRandom;
 use tokio::time::Instant;
 
@@ -345,11 +346,13 @@ struct Bootstrapper {
     plan: BootstrapPlan,
     credentials: PeerCredentials,
     confirmation: Confirmation,
+    limit: TimeLimit,
 }
 
 impl Bootstrapper {
     fn new(identity: Arc<Identity>, plan: BootstrapPlan, credentials: PeerCredentials) -> Self {
-        Self { identity, plan, credentials, confirmation: Confirmation::default() }
+        let limit = ask::time_limit(&plan);
+        Self { identity, plan, credentials, confirmation: Confirmation::default(), limit }
     }
 
     /// Polls the peers once.
@@ -357,7 +360,8 @@ impl Bootstrapper {
         let sample = self.sample();
         let is_polled = |node| sample.is_none_or(|sample| sample.contains(&node));
         let responses =
-            ask::ask_all(&self.identity, &self.plan, &self.credentials, is_polled).await;
+            ask::ask_all(&self.identity, &self.plan, &self.credentials, &mut self.limit, is_polled)
+                .await;
         let mut result = self.settle(&responses);
         if let (RoundResult::Wait(waiting), Some([first, _])) = (&mut result, sample) {
             waiting.retain(|peer| is_polled(peer.node));

@@ -13,12 +13,14 @@ use quorate_proto::ids::{ClusterId, Incarnation};
 use quorate_proto::raft::v1 as wire;
 use quorate_raft::NodeId;
 use quorate_transport::{AskHandler, PeerCredentials};
+use quorate_util::time_limit::TimeLimit;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
 use super::{BootstrapPlan, Consent, PeerState};
 
-/// Timeout for one peer, including name resolution. It is multiplied in a large cluster, where one
-/// slow response would waste a long round.
+/// The least timeout for one peer, including name resolution. It is multiplied in a large cluster,
+/// where one slow response would waste a long round.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 const ASK_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// Without a limit, a large cluster's requests would time out.
@@ -100,18 +102,27 @@ impl AskHandler for BootstrapResponder {
     }
 }
 
+/// Returns the timeout for one peer, which grows after a slow round.
+pub(super) fn time_limit(plan: &BootstrapPlan) -> TimeLimit {
+    TimeLimit::new(ASK_TIMEOUT_MAX.min(ASK_TIMEOUT * plan.size_factor()), ASK_TIMEOUT_MAX)
+}
+
 /// Polls the selected peers of the plan concurrently.
 pub(super) async fn ask_all(
     identity: &Identity,
     plan: &BootstrapPlan,
     credentials: &PeerCredentials,
+    limit: &mut TimeLimit,
     is_polled: impl Fn(NodeId) -> bool,
 ) -> BTreeMap<NodeId, PeerState> {
     let parse = |(node, response): (NodeId, Result<wire::AskResponse, String>)| match response {
         Ok(response) => (node, parse_response(node, &plan.initial_cluster[&node], &response)),
         Err(reason) => (node, PeerState::Unreachable(reason)),
     };
-    poll(identity, plan, credentials, is_polled).await.into_iter().map(parse).collect()
+    let started = Instant::now();
+    let responses = poll(identity, plan, credentials, limit.get(), is_polled).await;
+    limit.record(started.elapsed());
+    responses.into_iter().map(parse).collect()
 }
 
 /// Returns the unparsed responses of [`ask_all`]. A node without an id also polls itself.
@@ -119,11 +130,11 @@ async fn poll(
     identity: &Identity,
     plan: &BootstrapPlan,
     credentials: &PeerCredentials,
+    limit: Duration,
     is_polled: impl Fn(NodeId) -> bool,
 ) -> Responses {
     let peers =
         plan.initial_cluster.keys().copied().filter(|node| *node != plan.me && is_polled(*node));
-    let limit = ASK_TIMEOUT_MAX.min(ASK_TIMEOUT * plan.size_factor());
     let permits = &Semaphore::new(ASKS_IN_FLIGHT);
     join_all(peers.map(|node| async move {
         let _permit = permits.acquire().await;
@@ -141,14 +152,16 @@ pub(super) async fn poll_founders(
     identity: &Identity,
     plan: &BootstrapPlan,
     credentials: &PeerCredentials,
+    limit: &mut TimeLimit,
 ) -> Responses {
-    let mut responses = poll(identity, plan, credentials, |_| true).await;
+    let started = Instant::now();
+    let mut responses = poll(identity, plan, credentials, limit.get(), |_| true).await;
     let advertised = responses.iter().filter_map(|(node, response)| {
         let address = &response.as_ref().ok().filter(|it| it.may_found)?.peer_address;
         (*address != plan.initial_cluster[node]).then(|| (*node, address.clone()))
     });
     let advertised = BootstrapPlan { initial_cluster: advertised.collect(), ..plan.clone() };
-    for (node, second) in poll(identity, &advertised, credentials, |_| true).await {
+    for (node, second) in poll(identity, &advertised, credentials, limit.get(), |_| true).await {
         let why = match (&responses[&node], second) {
             (Ok(first), Ok(second)) if first.incarnation == second.incarnation => continue,
             (_, second) => second.err().unwrap_or_else(|| "another node is there".to_owned()),
@@ -156,6 +169,7 @@ pub(super) async fn poll_founders(
         let address = &advertised.initial_cluster[&node];
         responses.insert(node, Err(format!("at its --advertise address {address}: {why}")));
     }
+    limit.record(started.elapsed());
     responses
 }
 

@@ -52,7 +52,7 @@ pub async fn run(
     let (started, me, mut reported) = (Instant::now(), identity.incarnation(), String::new());
     let (mut joiner, mut founder) =
         (Joiner::new(config, identity, credentials), Founder::default());
-    let mut reported_at = started;
+    let (mut reported_at, mut limit) = (started, ask::time_limit(plan));
     let as_founder = |formed: ClusterIdentity| {
         Some((*formed.members.iter().find(|(_, member)| **member == me)?.0, formed, 0))
     };
@@ -89,7 +89,7 @@ pub async fn run(
         } else if config.expect == 0 {
             format!("waiting for a cluster, and founding none without --expect: {to_join}")
         } else {
-            let responses = ask::poll_founders(identity, plan, credentials).await;
+            let responses = ask::poll_founders(identity, plan, credentials, &mut limit).await;
             match founder.decide(plan, responses).map(as_founder) {
                 Ok(Some(member)) => break member,
                 Ok(None) => "waiting for the founders to form the cluster".to_owned(),

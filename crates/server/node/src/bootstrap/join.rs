@@ -13,11 +13,15 @@ use quorate_proto::v1::{ClusterMap, MapNode, MapNodeState};
 use quorate_proto::version::{NAME_LEVEL, feature_level};
 use quorate_storage::Space;
 use quorate_transport::PeerCredentials;
+use quorate_util::time_limit::TimeLimit;
+use tokio::time::Instant;
 
 use super::ask::formed_from_wire;
 
-/// Timeout of a join request, including the leader's probe of this node.
+/// The least timeout of a join request, including the leader's probe of this node.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Leaves time for a large map on a slow link.
+const JOIN_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The result of one join attempt.
 pub(super) enum JoinResult {
@@ -38,6 +42,7 @@ pub(super) struct Joiner<'a> {
     known: Option<(ClusterIdentity, ClusterMap)>,
     /// The cluster of the last member that responded, even if it had no map.
     pub(super) found: Option<ClusterIdentity>,
+    limit: TimeLimit,
 }
 
 impl<'a> Joiner<'a> {
@@ -53,6 +58,7 @@ impl<'a> Joiner<'a> {
             replaces: config.auto_replace,
             known: None,
             found: None,
+            limit: TimeLimit::new(JOIN_TIMEOUT, JOIN_TIMEOUT_MAX),
         }
     }
 
@@ -98,7 +104,7 @@ impl<'a> Joiner<'a> {
     pub(super) async fn learn_from_caller(&mut self, address: &str) -> Option<()> {
         let request = self.complete(AskRequest::default());
         let asked = quorate_transport::ask(address, request, self.credentials);
-        let response = tokio::time::timeout(JOIN_TIMEOUT, asked).await.ok()?.ok()?;
+        let response = tokio::time::timeout(JOIN_TIMEOUT_MAX, asked).await.ok()?.ok()?;
         let (formed, map) = (formed_from_wire(&response.formed?).ok()?, response.map?);
         check_fetched(&map, &formed.cluster_id.to_bytes()).ok()?;
         let is_ours = formed.cluster_name == self.config.cluster_name
@@ -160,14 +166,17 @@ impl<'a> Joiner<'a> {
     async fn ask_all(&mut self, request: AskRequest) -> JoinResult {
         let request = self.complete(request);
         let addresses = super::resolve::expand(self.addresses(), quorate_tls::lookup).await;
+        let (started, limit) = (Instant::now(), self.limit.get());
         let asked = addresses.iter().map(|address| {
             let asked = quorate_transport::ask(address, request.clone(), self.credentials);
-            tokio::time::timeout(JOIN_TIMEOUT, asked)
+            tokio::time::timeout(limit, asked)
         });
+        let responses = join_all(asked).await;
+        self.limit.record(started.elapsed());
         let flag = if self.config.discovers() { "--discover" } else { "--join" };
         let (mut objection, mut others) = (None, Vec::new());
-        for (address, response) in addresses.iter().zip(join_all(asked).await) {
-            match response.unwrap_or_else(|_| Err(format!("timed out after {JOIN_TIMEOUT:?}"))) {
+        for (address, response) in addresses.iter().zip(responses) {
+            match response.unwrap_or_else(|_| Err(format!("timed out after {limit:?}"))) {
                 Ok(response) if response.refused => {
                     self.replaces = false;
                     return JoinResult::Refused(response.objection);

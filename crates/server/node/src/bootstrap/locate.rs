@@ -13,13 +13,15 @@ use quorate_proto::v1::{MapNode, MapNodeState};
 use quorate_raft::NodeId;
 use quorate_router::node_context::NodeContext;
 use quorate_transport::{PeerCredentials, PeerView, Transport, ask};
+use quorate_util::time_limit::TimeLimit;
 use rand::seq::IteratorRandom;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::resolve::expand;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
+const ASK_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// A DNS name may stand for every node. Finding one is enough, because it reports the others.
 const ASKS_PER_ROUND: usize = 3;
 
@@ -38,6 +40,7 @@ pub async fn run(
         map_newer_than: Some(u64::MAX),
         ..AskRequest::default()
     };
+    let mut limit = TimeLimit::new(ASK_TIMEOUT, ASK_TIMEOUT_MAX);
     loop {
         sleep(ROUND_INTERVAL).await;
         let peers = transport.peers();
@@ -50,9 +53,10 @@ pub async fn run(
         addresses.remove(&request.peer_address);
         addresses.retain(|at| !peers.iter().any(|peer| peer.connected && peer.address == *at));
         let chosen = addresses.into_iter().choose_multiple(&mut rand::rng(), ASKS_PER_ROUND);
-        let asked =
-            chosen.iter().map(|at| timeout(ASK_TIMEOUT, ask(at, request.clone(), &credentials)));
+        let (started, time) = (Instant::now(), limit.get());
+        let asked = chosen.iter().map(|at| timeout(time, ask(at, request.clone(), &credentials)));
         let responses = join_all(asked).await;
+        limit.record(started.elapsed());
         for found in responses.into_iter().flatten().flatten() {
             if let Some(incarnation) = Incarnation::from_bytes(&found.incarnation) {
                 transport.suggest_address(NodeId(found.node_id), incarnation, &found.peer_address);
