@@ -13,6 +13,7 @@ use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{ClusterMap, GetMapRequest};
 use quorate_state_machine::{Map, map_rules};
 use quorate_transport::PeerView;
+use quorate_util::time_limit::TimeLimit;
 use rand::seq::IteratorRandom;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -28,6 +29,10 @@ const ASK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Fetch interval while all peers are connected and gossip their epochs.
 const GOSSIP_ASK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The limit for a node that is known to have a newer map, which may be large. Other fetches keep
+/// to [`RPC_TIMEOUT`], because requests wait for them.
+const FETCH_LIMIT: TimeLimit = TimeLimit::new(RPC_TIMEOUT, Duration::from_secs(60));
 
 /// With more peers than this, a fetch asks only a few. If all nodes asked all others, the requests
 /// would starve the handshakes and elections of a starting cluster, and so never end.
@@ -84,17 +89,20 @@ impl MapFetcher {
     /// Serves [`MapSourceHint::fetch_now`] in turn, so that one map makes the others unnecessary.
     async fn fetch_urgent(&self) {
         let node_ctx = &self.ctx.node_ctx;
+        let mut limit = FETCH_LIMIT;
         loop {
             self.map_source.urged.notified().await;
             let sources = std::mem::take(&mut *self.map_source.urgent.lock());
+            let started = Instant::now();
             for (address, epoch) in sources {
                 if epoch.is_none_or(|epoch| epoch > node_ctx.map.epoch())
-                    && let Some((_, map)) = self.fetch_from_address(&address).await
+                    && let Some((_, map)) = self.fetch_from_address(&address, limit.get()).await
                     && check_fetched(&map, &node_ctx.cluster_id).is_ok()
                 {
                     node_ctx.map.offer(Map::new(map));
                 }
             }
+            limit.record(started.elapsed());
         }
     }
 
@@ -104,6 +112,7 @@ impl MapFetcher {
         let node_ctx = &self.ctx.node_ctx;
         // Different nodes and attempts use different sources.
         let mut cursor = node_ctx.node.0 as usize;
+        let mut limit = FETCH_LIMIT;
         loop {
             let (mut sources, epoch) = (self.ctx.transport.peers(), node_ctx.map.epoch());
             sources.retain(|it| it.connected && node_ctx.members.map_epoch(it.node) > Some(epoch));
@@ -113,11 +122,13 @@ impl MapFetcher {
             }
             cursor = cursor.wrapping_add(1);
             let source = &sources[cursor % sources.len()];
-            if let Ok(Some((_, map))) = timeout(RPC_TIMEOUT, self.fetch_from_peer(source)).await
+            let started = Instant::now();
+            if let Ok(Some((_, map))) = timeout(limit.get(), self.fetch_from_peer(source)).await
                 && check_fetched(&map, &node_ctx.cluster_id).is_ok()
             {
                 node_ctx.map.offer(Map::new(map));
             }
+            limit.record(started.elapsed());
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -207,8 +218,9 @@ impl MapFetcher {
         }
         others.extend(self.map_source.address.lock().take());
         let of_peers = peers.iter().map(|peer| self.fetch_from_peer(peer).left_future());
-        let of_others =
-            others.iter().map(|address| self.fetch_from_address(address).right_future());
+        let of_others = others
+            .iter()
+            .map(|address| self.fetch_from_address(address, RPC_TIMEOUT).right_future());
         let mut responses: FuturesUnordered<_> =
             of_peers.chain(of_others).map(|asked| timeout(RPC_TIMEOUT, asked)).collect();
         while let Some(response) = responses.next().await {
@@ -239,13 +251,17 @@ impl MapFetcher {
         Some((peer.address.clone(), response.into_inner().take_map(known)?))
     }
 
-    async fn fetch_from_address(&self, address: &str) -> Option<(String, ClusterMap)> {
+    async fn fetch_from_address(
+        &self,
+        address: &str,
+        limit: Duration,
+    ) -> Option<(String, ClusterMap)> {
         let map_newer_than = Some(self.ctx.node_ctx.map.epoch());
         let request = AskRequest { map_newer_than, ..self.ctx.ask_request() };
         // An older peer would take a cancelled handshake for a caller with a wrong secret.
         let (to, credentials) = (address.to_owned(), self.ctx.credentials.clone());
         let ask = async move { quorate_transport::ask(&to, request, &credentials).await };
-        let response = tokio::spawn(timeout(RPC_TIMEOUT, ask)).await.ok()?.ok()?.ok()?;
+        let response = tokio::spawn(timeout(limit, ask)).await.ok()?.ok()?.ok()?;
         Some((address.to_owned(), response.map?))
     }
 }
