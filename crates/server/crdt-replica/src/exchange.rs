@@ -13,6 +13,7 @@ use quorate_crdt::replica::{Ack, Phase, Push};
 use quorate_proto::raft::v1::ExchangeRequest;
 use quorate_raft::NodeId;
 use quorate_util::backoff::Backoff;
+use quorate_util::time_limit::transfer_time;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -27,6 +28,7 @@ const LINGER: Duration = Duration::from_millis(20);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Replaces [`PROBE_INTERVAL`] during a handover, and while an unreachable node may lack updates.
 const FAST_PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// The time limit of a request, in addition to the time for its bytes.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size at which a request takes no further push.
 const REQUEST_BYTES: usize = 1 << 20;
@@ -226,9 +228,10 @@ impl Sender {
         let request = ExchangeRequest { pushes: pushes.collect() };
         self.ctx.host.metrics.counts.journal_exchanges.inc();
         let response = peers::call(&self.ctx, self.node, request);
+        let limit = EXCHANGE_TIMEOUT + transfer_time(batch.bytes as u64);
         let acks = tokio::select! {
             biased;
-            response = timeout(EXCHANGE_TIMEOUT, response) => response.ok()?.ok()?.acks,
+            response = timeout(limit, response) => response.ok()?.ok()?.acks,
             () = self.reconnect_after_partition() => return None,
         };
         for (position, (pair @ (_, peer), push)) in batch.pushes.iter().enumerate() {
