@@ -9,6 +9,7 @@ use quorate_multiraft::panic_guard::guarded;
 use quorate_proto::raft::v1::FetchValuesRequest;
 use quorate_raft::GroupId;
 use quorate_storage::{Patch, RowKey, RowKind};
+use quorate_util::time_limit::transfer_time;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -19,7 +20,9 @@ use crate::context::ControllerContext;
 const KEYS_MAX: usize = 256;
 /// A response ends with the value that reaches this size.
 const RESPONSE_BYTES: usize = 1 << 20;
-const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Leaves time for the largest response on a slow link. Pings detect a dead peer sooner.
+const FETCH_TIMEOUT: Duration =
+    Duration::from_secs(10).saturating_add(transfer_time(2 * RESPONSE_BYTES as u64));
 
 /// Supplies `patch` with the values that other replicas have.
 pub(super) async fn fetch(ctx: &ControllerContext, group: GroupId, patch: &mut Patch) {
