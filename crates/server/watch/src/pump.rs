@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::feed::Feed;
 use crate::page::{PAGE_BYTES_MAX, Position};
-use crate::source::{RETRY_DELAY, Source};
+use crate::source::{CALL_LIMIT, RETRY_DELAY, Source};
 
 /// The least time between two requests to close a shard.
 const CLOSE_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,6 +46,7 @@ async fn fill(source: &Source, shard: GroupId, feed: &Feed) {
     let (mut head, mut failing_since): (Option<Position>, Option<Instant>) = (None, None);
     // The time without demand since the feed last had everything.
     let mut paused = Duration::ZERO;
+    let mut limit = CALL_LIMIT;
     loop {
         if failing_since.is_none() {
             let started = Instant::now();
@@ -55,7 +56,9 @@ async fn fill(source: &Source, shard: GroupId, feed: &Feed) {
         head = head.filter(|_| paused <= PAUSE_MAX);
         request.from = head.clone().map(Into::into);
         let started = Instant::now();
-        let page = match source.read(&request, None).await {
+        let read = source.read(&request, None, limit.get()).await;
+        limit.record(started.elapsed());
+        let page = match read {
             Ok(page) => page,
             // Each watch finds out from the rows whether it has lost anything.
             Err(failure) if failure.reason() == Reason::Compacted && head.is_some() => {

@@ -19,6 +19,7 @@ use quorate_router::node_context::NodeContext;
 use quorate_router::observations::Setback;
 use quorate_router::peers::{self, Target};
 use quorate_state_machine::LogTime;
+use quorate_util::time_limit::TimeLimit;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
@@ -28,8 +29,10 @@ use crate::replica::{LocalReplicas, unavailable};
 
 /// The longest pause after no replica has served a read.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The time limit of a call, including its long poll.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time limit of a call, including its long poll. It follows the reader's last read, because a
+/// page can take much longer on a slow link.
+pub(crate) const CALL_LIMIT: TimeLimit =
+    TimeLimit::new(Duration::from_secs(3), Duration::from_secs(60));
 
 pub(crate) struct Source {
     pub node_ctx: Arc<NodeContext>,
@@ -48,8 +51,14 @@ impl Source {
         LogTime::from_millis(self.node_ctx.clocks.median_ms(self.node_ctx.clock.moment()))
     }
 
-    /// Tries each replica once. Any failure but COMPACTED is temporary.
-    pub async fn read(&self, request: &ReadChangesRequest, user: User) -> Result<Page, Failure> {
+    /// Tries each replica once. Any failure but COMPACTED is temporary. `limit` applies to each
+    /// remote one.
+    pub async fn read(
+        &self,
+        request: &ReadChangesRequest,
+        user: User,
+        limit: Duration,
+    ) -> Result<Page, Failure> {
         let (map, shard, this) = (self.node_ctx.map()?, GroupId(request.shard), self.node_ctx.node);
         let owner = map.shard(shard).ok_or_else(|| unavailable(shard, "is gone"))?;
         let seen = &self.node_ctx.observations;
@@ -61,7 +70,7 @@ impl Source {
         for &is_local in order {
             let result = match is_local {
                 true => self.local.read(request, user).await,
-                false => Box::pin(self.read_remote(owner, request)).await,
+                false => Box::pin(self.read_remote(owner, request, limit)).await,
             };
             match result {
                 Err(failure) if is_temporary(&failure) && is_local => {
@@ -78,8 +87,9 @@ impl Source {
         &self,
         owner: &MapShard,
         request: &ReadChangesRequest,
+        limit: Duration,
     ) -> Result<Page, Failure> {
-        let (context, read) = (RequestContext::untimed(), PeerRead(request));
+        let (context, read) = (RequestContext::untimed(), PeerRead(request, limit));
         let response = peers::call(&self.node_ctx, &context, Target::Replica(owner), &read).await;
         let ReadChangesResponse { mut events, next, .. } = response.into_result()?;
         self.metrics.watch_remote_pages.inc();
@@ -94,7 +104,7 @@ fn is_temporary(failure: &Failure) -> bool {
     failure.reason() != Reason::Compacted
 }
 
-struct PeerRead<'a>(&'a ReadChangesRequest);
+struct PeerRead<'a>(&'a ReadChangesRequest, Duration);
 
 #[tonic::async_trait]
 impl Forward for PeerRead<'_> {
@@ -107,7 +117,7 @@ impl Forward for PeerRead<'_> {
     }
 
     fn patience(&self) -> Patience {
-        Patience::Each(CALL_TIMEOUT)
+        Patience::Each(self.1)
     }
 
     fn may_try_another(&self, failure: &Failure) -> bool {

@@ -19,6 +19,7 @@ use quorate_router::outcome::retry_after;
 use quorate_router::routing::wait_for_route;
 use quorate_router::{cut, history_mark, keyspace, time};
 use quorate_state_machine::LogTime;
+use quorate_util::time_limit::TimeLimit;
 use tokio::task::{JoinError, JoinSet, coop};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
@@ -31,7 +32,7 @@ use crate::page::{Page, Position};
 use crate::plan::Plan;
 use crate::pump::Pump;
 use crate::schedule::{Schedule, position_age_max};
-use crate::source::RETRY_DELAY;
+use crate::source::{CALL_LIMIT, RETRY_DELAY};
 use crate::token::{Bookmark, TokenCodec};
 
 /// The pages that one watch reads from the rows at a time.
@@ -53,6 +54,7 @@ struct Input {
     awaited: u64,
     is_fetching: bool,
     failing_since: Option<Instant>,
+    fetch_limit: TimeLimit,
     _pump: Arc<Pump>,
 }
 
@@ -67,6 +69,7 @@ enum Job {
     Fetched {
         shard: GroupId,
         page: Result<Page, Box<Failure>>,
+        took: Duration,
     },
     /// The node's map has all shards that existed at this time; 0 if the sync failed.
     Synced(u64),
@@ -269,6 +272,7 @@ impl Watch {
             awaited: 0,
             is_fetching: false,
             failing_since: None,
+            fetch_limit: CALL_LIMIT,
             _pump: pump,
         }
     }
@@ -323,13 +327,15 @@ impl Watch {
         let (from, bytes_max) = (Some(from.into()), self.merge.page_bytes(self.window) as u32);
         let request =
             ReadChangesRequest { shard: shard.0, from, start, end, bytes_max, catch_up: true };
-        let user = self.registration.user;
+        let (user, limit) = (self.registration.user, self.inputs[i].fetch_limit.get());
         self.jobs.spawn(async move {
-            let page = source.read(&request, user).await.map_err(Box::new);
+            let started = Instant::now();
+            let page = source.read(&request, user, limit).await.map_err(Box::new);
+            let took = started.elapsed();
             if page.is_err() {
                 wait_for_route(&source.node_ctx, shard, RETRY_DELAY).await;
             }
-            Job::Fetched { shard, page }
+            Job::Fetched { shard, page, took }
         });
     }
 
@@ -352,13 +358,14 @@ impl Watch {
                 self.follow_map()?;
                 (self.is_syncing, self.merge.horizon) = (false, self.merge.horizon.max(time));
             }
-            Job::Fetched { shard, page } => {
+            Job::Fetched { shard, page, took } => {
                 let Some(i) = self.inputs.iter().position(|it| it.shard == shard) else {
                     return Ok(());
                 };
                 let (input, metrics) = (&mut self.inputs[i], &self.hub.source.metrics);
                 let failing_since = input.failing_since.take();
                 input.is_fetching = false;
+                input.fetch_limit.record(took);
                 match page {
                     Ok(page) => {
                         metrics.watch_catch_up_pages.inc();
