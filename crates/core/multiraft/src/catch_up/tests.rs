@@ -156,13 +156,20 @@ fn a_follower_that_the_backlog_cannot_serve_gets_a_snapshot() {
 }
 
 #[test]
-fn a_silent_follower_ends_its_feed_and_keeps_its_backlog() {
+fn a_silent_follower_gets_entries_once_and_keeps_its_backlog() {
     let mut fixture = Fixture::new();
     fixture.request(TERM, 10);
     let start = Instant::now();
     (0..5).for_each(|step| fixture.thread.advance(start + Duration::from_secs(2 * step)));
+    assert!(!fixture.thread.groups[&GROUP].feeds.is_empty(), "the link may be slow");
+    fixture.thread.advance(start + Duration::from_secs(60));
     assert!(fixture.thread.groups[&GROUP].feeds.is_empty());
-    assert_eq!((fixture.sent.0.lock().len(), fixture.files()), (4, 10));
+    let has_entries = |sent: &Envelope| match &sent.message {
+        Message::Append { entries, .. } => !entries.is_empty(),
+        _ => false,
+    };
+    let sent = Vec::from_iter(fixture.sent.0.lock().iter().map(has_entries));
+    assert_eq!((sent, fixture.files()), (vec![true, false, false, false, false], 10));
 }
 
 #[test]
