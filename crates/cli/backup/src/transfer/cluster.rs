@@ -13,6 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::transfer::error::{Error, Result, is_transient};
+use crate::transfer::importer::Pace;
 
 const PATIENCE_DEFAULT: Duration = Duration::from_secs(120);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
@@ -29,6 +30,7 @@ pub struct Cluster {
     client: Client,
     pub(crate) patience: Duration,
     pub(crate) budget: ImportBudget,
+    pub(crate) pace: Arc<Pace>,
     history_mark: Arc<AtomicU64>,
 }
 
@@ -56,6 +58,7 @@ impl Cluster {
             client,
             patience: PATIENCE_DEFAULT,
             budget: ImportBudget::default(),
+            pace: Arc::new(Pace::new()),
             history_mark: Arc::default(),
         }
     }

@@ -4,6 +4,7 @@
 //! in which no other request has its keys, and a shard rejects it once it has seen a later round.
 
 mod leased;
+mod pace;
 #[cfg(test)]
 mod tests;
 
@@ -25,6 +26,7 @@ use tokio::task::JoinSet;
 
 use self::leased::LeasePolicy;
 pub use self::leased::{Leased, LeasedKeys};
+pub(crate) use self::pace::Pace;
 use crate::transfer::cluster::{Cluster, IMPORT_BYTES_MAX, ImportBudget, find};
 use crate::transfer::error::{Error, Result};
 use crate::transfer::prefetch::task_result;
@@ -253,16 +255,23 @@ async fn import(cluster: Cluster, mut request: ImportRequest) -> Result<ImportRe
     request.history_mark = cluster.history_mark();
     let mut retries = 0..STALE_MAP_RETRIES;
     loop {
-        let error = match cluster.retry(|| cluster.client().import(request.clone())).await {
+        let sent = cluster.retry(|| cluster.pace.send(cluster.client(), request.clone())).await;
+        let error = match sent {
             Err(Error::Client(error))
                 if matches!(error.reason(), Some(WrongMode | BadKeyspace | NoPartition)) =>
             {
                 error
             }
             Err(error) => return Err(error),
-            Ok(response) => {
+            Ok((rows, response)) => {
                 cluster.advance_mark(request.history_mark, response.history_mark)?;
-                return Ok(response);
+                request.rows.drain(..rows.min(request.rows.len()));
+                request.crdt_rows.drain(..rows.min(request.crdt_rows.len()));
+                if request.rows.is_empty() && request.crdt_rows.is_empty() {
+                    return Ok(response);
+                }
+                request.history_mark = cluster.history_mark();
+                continue;
             }
         };
         let KeyspaceVersion { name, id, mode_epoch } = request.keyspace.clone().unwrap_or_default();
