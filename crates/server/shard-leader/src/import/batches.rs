@@ -12,7 +12,7 @@ use quorate_state_machine::leases::home_key;
 const ENTRY_ROWS_MAX: usize = 2_048;
 
 /// The most bytes in an entry of several rows.
-const ENTRY_BYTES_MAX: usize = 256 << 10;
+pub(super) const ENTRY_BYTES_MAX: usize = 256 << 10;
 
 /// Returns one call for each entry. The rows of an entry keep their order.
 pub(super) fn split(

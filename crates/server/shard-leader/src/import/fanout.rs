@@ -13,7 +13,7 @@ use quorate_router::peers::transient;
 use quorate_router::routing::{RETRY_DELAY, wait_for_route};
 use tokio::time::{Instant, timeout_at};
 
-use super::leader::{CALL_TIMEOUT, LeaderCall};
+use super::leader::{LeaderCall, call_timeout};
 use super::validate;
 use crate::environment::DataContext;
 use crate::peers;
@@ -115,13 +115,13 @@ async fn call_leader<C: LeaderCall>(
     call: C,
     deadline: Instant,
 ) -> Result<C::Response, Failure> {
-    let shard = GroupId(call.shard());
+    let (shard, limit) = (GroupId(call.shard()), call_timeout(call.encoded_len()));
     let response = async {
         if ctx.leads(shard) {
             return call.serve(ctx).await;
         }
         peers::call(&ctx.node_ctx, shard, call).await
     };
-    let response = timeout_at(deadline.min(Instant::now() + CALL_TIMEOUT), response).await;
+    let response = timeout_at(deadline.min(Instant::now() + limit), response).await;
     response.map_err(|_| failure(Reason::NoLeader, shard, "did not respond in time"))?
 }

@@ -14,18 +14,25 @@ use quorate_router::led::{LedShard, failure};
 use quorate_router::write::rejected;
 use quorate_state_machine::{CommandResponse, Rejection, Watermark, command};
 use quorate_txn::WaitKind;
+use quorate_util::time_limit::transfer_time;
 use tokio::time::Instant;
 
+use super::batches::ENTRY_BYTES_MAX;
 use crate::environment::DataContext;
 
 /// How long a call to a leader may take.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a call waits for the sweeper or for intents.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// Returns the limit of a call. An importer can divide batches for a slow link, but not a row.
+pub(super) fn call_timeout(bytes: usize) -> Duration {
+    CALL_TIMEOUT + transfer_time(bytes.saturating_sub(ENTRY_BYTES_MAX) as u64)
+}
+
 /// A request that the leader of a shard serves, on this node or another.
-pub(crate) trait LeaderCall: Forward + Clone + Send {
+pub(crate) trait LeaderCall: Forward + Message + Clone {
     fn shard(&self) -> u64;
 
     fn serve(
@@ -118,7 +125,8 @@ async fn leader_at(
 }
 
 async fn propose(led: &LedShard, command: Command) -> Result<CommandResponse, Failure> {
-    Ok(led.commit(command, Instant::now() + CALL_TIMEOUT).await?.response)
+    let deadline = Instant::now() + call_timeout(command.encoded_len());
+    Ok(led.commit(command, deadline).await?.response)
 }
 
 fn count(ctx: &DataContext, batch: &ImportBatch, applied: usize) {
