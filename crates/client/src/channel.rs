@@ -1,8 +1,11 @@
 //! A gRPC channel that adds the bearer token to every request.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
+use futures::TryFutureExt;
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use quorate_proto::grant::{AUTHORIZATION, check_token_length};
 use quorate_proto::v1::Reason;
@@ -63,6 +66,24 @@ impl Service<Request<Body>> for Channel {
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         self.bearer.add_to(request.headers_mut());
         self.bare.call(request)
+    }
+}
+
+/// A channel that sets a flag when a response begins, which a unary call does not reveal.
+pub(crate) struct Observed(pub Channel, pub Arc<AtomicBool>);
+
+impl Service<Request<Body>> for Observed {
+    type Response = <transport::Channel as Service<Request<Body>>>::Response;
+    type Error = transport::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let has_begun = Arc::clone(&self.1);
+        Box::pin(self.0.call(request).inspect_ok(move |_| has_begun.store(true, Ordering::Relaxed)))
     }
 }
 

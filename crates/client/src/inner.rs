@@ -15,7 +15,7 @@ use tonic::Code;
 use crate::affinity::Affinity;
 use crate::attempt::AttemptError;
 use crate::budget::RetryBudget;
-use crate::channel::Channel;
+use crate::channel::{Channel, Observed};
 use crate::cluster_check::ClusterCheck;
 use crate::config::ClientConfig;
 use crate::early_writes::EarlyWrites;
@@ -32,6 +32,9 @@ use crate::token::TokenTracker;
 
 /// The timeout for one node's response to `GetMap`.
 const MAP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The timeout for a map that has proved too large for [`MAP_TIMEOUT`].
+const SLOW_MAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait, after the first map arrives, for the other endpoints' cluster ids.
 const CLUSTERS_TIMEOUT: Duration = Duration::from_millis(50);
@@ -72,6 +75,8 @@ pub(crate) struct ClientInner {
     fetching: tokio::sync::Mutex<Option<Instant>>,
     /// Whether a background task is fetching the map.
     refreshing: AtomicBool,
+    /// Held while a slow map arrives, so that it is not requested again.
+    slow_fetch: Arc<tokio::sync::Mutex<()>>,
     me: Weak<ClientInner>,
 }
 
@@ -103,6 +108,7 @@ impl ClientInner {
             catching_up: tokio::sync::Mutex::default(),
             fetching: tokio::sync::Mutex::default(),
             refreshing: AtomicBool::new(false),
+            slow_fetch: Arc::default(),
             me: me.clone(),
         })
     }
@@ -135,7 +141,7 @@ impl ClientInner {
     /// Fetches the map if there is none and no recent attempt failed. A call continues without a
     /// map, because any node can route it.
     pub async fn ensure_map(&self, deadline: Instant) {
-        if self.router.epoch() == 0 {
+        if self.router.epoch() == 0 && !self.is_map_arriving() {
             // Boxed to keep the future of every call small.
             Box::pin(self.fetch_first_map(deadline)).await;
         }
@@ -147,7 +153,7 @@ impl ClientInner {
             return;
         };
         let paused = last.is_some_and(|at| at.elapsed() < MAP_RETRY_INTERVAL);
-        if self.router.epoch() == 0 && !paused {
+        if self.router.epoch() == 0 && !paused && !self.is_map_arriving() {
             // The call itself uses the same endpoints, and will report any failure.
             let _ = self.query_map(deadline, None).await;
             *last = Some(Instant::now());
@@ -161,7 +167,7 @@ impl ClientInner {
         else {
             return;
         };
-        if self.router.epoch() == epoch {
+        if self.wait_for_slow_map(deadline).await && self.router.epoch() == epoch {
             let _ = self.query_map(deadline, None).await;
             *last = Some(Instant::now());
         }
@@ -170,9 +176,38 @@ impl ClientInner {
     /// Fetches the map unconditionally, and reports any failure.
     pub async fn fetch_map(&self, deadline: Instant) -> Result<()> {
         let mut last = self.fetching.lock().await;
-        let result = self.query_map(deadline, Some(MINORITY_TIMEOUT)).await;
+        self.wait_for_slow_map(deadline).await;
+        let mut result = self.query_map(deadline, Some(MINORITY_TIMEOUT)).await;
+        if result.is_err() && self.is_map_arriving() && self.wait_for_slow_map(deadline).await {
+            result = self.query_map(deadline, Some(MINORITY_TIMEOUT)).await;
+        }
         *last = Some(Instant::now());
         result
+    }
+
+    fn is_map_arriving(&self) -> bool {
+        self.slow_fetch.try_lock().is_err()
+    }
+
+    /// Returns `false` if a slow map is still arriving at the deadline.
+    async fn wait_for_slow_map(&self, deadline: Instant) -> bool {
+        tokio::time::timeout_at(deadline.into(), self.slow_fetch.lock()).await.is_ok()
+    }
+
+    /// Fetches the map from a single node, in a task that outlives the caller's deadline.
+    fn fetch_slow_map(&self, node: Arc<Connection>) {
+        let Ok(guard) = Arc::clone(&self.slow_fetch).try_lock_owned() else { return };
+        let Some(me) = self.me.upgrade() else { return };
+        tokio::spawn(async move {
+            let _guard = guard;
+            let (table, deadline) = (me.router.table(), Instant::now() + SLOW_MAP_TIMEOUT);
+            let fetched = get_full_map(&node, &table.map, deadline, SLOW_MAP_TIMEOUT).await;
+            let Ok(response) = fetched else { return };
+            let is_new = response.map.as_ref().is_some_and(|map| supersedes(map, &table.map));
+            if me.router.update_map(response, &me.pool) && is_new && table.map.epoch != 0 {
+                me.tokens.follow(&table.map, &me.router.table().map);
+            }
+        });
     }
 
     /// Fetches the map in the background if `epoch` is newer than the known map.
@@ -243,7 +278,7 @@ impl ClientInner {
             if !Arc::ptr_eq(&self.router.reachable(connection.clone()).await, &connection) {
                 return None;
             }
-            let response = get_full_map(&connection, known, deadline).await;
+            let response = get_full_map(&connection, known, deadline, MAP_TIMEOUT).await;
             Some((connection, response))
         };
         let asked = self.router.discover(deadline).map(ask).buffer_unordered(usize::MAX);
@@ -297,6 +332,9 @@ impl ClientInner {
                     }
                 }
                 Err(error) => {
+                    if connection.has_slow_map.swap(false, Ordering::Relaxed) {
+                        self.fetch_slow_map(Arc::clone(&connection));
+                    }
                     // Members can disagree briefly, as during a key rotation.
                     if error.code == Code::Unauthenticated
                         && self.router.is_seed(&connection)
@@ -353,6 +391,7 @@ async fn get_full_map(
     connection: &Arc<Connection>,
     known: &ClusterMap,
     deadline: Instant,
+    limit: Duration,
 ) -> Result<GetMapResponse, AttemptError> {
     // A partial map can be outdated at the same epoch, and is no base for changes.
     let (newer_than, changes_known) =
@@ -363,19 +402,19 @@ async fn get_full_map(
         history_mark: known.history_mark(),
         ..GetMapRequest::default()
     };
-    let mut response = get_map(connection, request(changes_known), deadline).await?;
+    let mut response = get_map_within(connection, request(changes_known), deadline, limit).await?;
     // A node without an id is no member, but the next one behind this address may be.
     for _ in 0..RECONNECTS_MAX {
         let useless =
             connection.open_channel().filter(|_| response.node_id == 0 && known.epoch == 0);
         let Some((_, generation)) = useless else { break };
         connection.close(generation);
-        response = get_map(connection, request(changes_known), deadline).await?;
+        response = get_map_within(connection, request(changes_known), deadline, limit).await?;
     }
     connection.record_map_served();
     response.map = response.take_map(known);
     if response.map.is_none() && response.changes_from != 0 {
-        return get_map(connection, request(0), deadline).await;
+        return get_map_within(connection, request(0), deadline, limit).await;
     }
     Ok(response)
 }
@@ -385,11 +424,22 @@ pub(crate) async fn get_map(
     request: GetMapRequest,
     deadline: Instant,
 ) -> Result<GetMapResponse, AttemptError> {
-    let deadline = deadline.min(Instant::now() + MAP_TIMEOUT + connection.connect_timeout());
+    get_map_within(connection, request, deadline, MAP_TIMEOUT).await
+}
+
+async fn get_map_within(
+    connection: &Arc<Connection>,
+    request: GetMapRequest,
+    deadline: Instant,
+    limit: Duration,
+) -> Result<GetMapResponse, AttemptError> {
+    let deadline = deadline.min(Instant::now() + limit + connection.connect_timeout());
+    let has_begun = Arc::new(AtomicBool::new(false));
     let ask = async {
         let (channel, generation) =
             connection.channel().await.map_err(AttemptError::unreachable)?;
-        let response = cluster(channel).get_map(request).await;
+        let stub = ClusterClient::new(Observed(channel, Arc::clone(&has_begun)));
+        let response = stub.max_decoding_message_size(DECODE_BYTES_MAX).get_map(request).await;
         response.map_err(|status| {
             let error = AttemptError::from_status(&status);
             if error.broken {
@@ -400,6 +450,9 @@ pub(crate) async fn get_map(
     };
     match tokio::time::timeout_at(deadline.into(), ask).await {
         Ok(result) => result.map(tonic::Response::into_inner),
-        Err(_) => Err(AttemptError::timed_out(connection.address(), MAP_TIMEOUT)),
+        Err(_) => {
+            connection.has_slow_map.store(has_begun.load(Ordering::Relaxed), Ordering::Relaxed);
+            Err(AttemptError::timed_out(connection.address(), limit))
+        }
     }
 }

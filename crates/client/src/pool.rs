@@ -110,6 +110,8 @@ pub(crate) struct Connection {
     identifying: tokio::sync::Mutex<()>,
     probing: watch::Sender<bool>,
     has_connected: AtomicBool,
+    /// Set when a `GetMap` times out while its response is arriving.
+    pub has_slow_map: AtomicBool,
     /// Set if the node does not implement `Pipeline`.
     pipeline_unsupported: AtomicBool,
     flow: FlowControl,
@@ -172,6 +174,7 @@ impl Connection {
             identifying: tokio::sync::Mutex::default(),
             probing: watch::Sender::new(false),
             has_connected: AtomicBool::new(false),
+            has_slow_map: AtomicBool::new(false),
             pipeline_unsupported: AtomicBool::new(false),
             flow: FlowControl::default(),
             streams: StreamPool::default(),
