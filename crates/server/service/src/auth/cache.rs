@@ -30,6 +30,7 @@ use quorate_router::node_context::{NodeContext, NodeContextCell};
 use quorate_router::peers;
 use quorate_router::routing::wait_for_route;
 use quorate_router::time::system_now;
+use quorate_util::time_limit::TimeLimit;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -130,7 +131,7 @@ impl AuthCache {
     pub async fn run(self, node_ctx: Arc<NodeContext>) {
         let (authorizer, mut maps) = (&self.0.cell.authorizer, node_ctx.map.watch());
         let version = || node_ctx.map.get().map(|map| map.cluster_version());
-        let mut has_asked = false;
+        let (mut has_asked, mut limit) = (false, records::READ_LIMIT);
         while version().is_none_or(|version| version < AUTH_LEVEL) {
             // There are no users yet, and enabling will wait for this node.
             if version().is_some() && authorizer.state().is_none() {
@@ -141,11 +142,12 @@ impl AuthCache {
             }
         }
         loop {
+            let started = Instant::now();
             let is_enforced =
                 authorizer.state().is_none_or(|it| it.mode() != AuthMode::Unspecified);
             if is_enforced || !has_asked {
-                let context = RequestContext::internal();
-                if let Err(failure) = self.refresh(&node_ctx, &context).await {
+                let context = RequestContext::untimed();
+                if let Err(failure) = self.refresh(&node_ctx, &context, &mut limit).await {
                     debug!(why = failure.message, "auth state: not confirmed");
                     wait_for_route(&node_ctx, GroupId::META, RETRY_INTERVAL).await;
                     continue;
@@ -154,7 +156,8 @@ impl AuthCache {
                 // Spawned so that it cannot delay the next refresh.
                 tokio::spawn(self.clone().maintain(node_ctx.clone()));
             }
-            sleep(node_ctx.config.auth_lease / RENEWALS).await;
+            // The lease runs from the start of the refresh.
+            sleep((node_ctx.config.auth_lease / RENEWALS).saturating_sub(started.elapsed())).await;
         }
     }
 
@@ -162,9 +165,11 @@ impl AuthCache {
         &self,
         node_ctx: &Arc<NodeContext>,
         context: &RequestContext,
+        limit: &mut TimeLimit,
     ) -> Result<(), Failure> {
         let (asked, known) = (Instant::now(), self.0.record.load(Ordering::Acquire));
-        let (record, state) = records::read(node_ctx, context, AUTH_KEY, known).await?;
+        let (record, state) =
+            records::read_within(node_ctx, context, AUTH_KEY, known, limit).await?;
         if self.install(record, state).await {
             self.0.cell.authorizer.renew_lease(asked);
         }
@@ -186,7 +191,8 @@ impl AuthCache {
     ) -> Result<(), Failure> {
         let cached = || self.0.cell.authorizer.state().map(|state| state.revision);
         if cached() < Some(revision) {
-            self.refresh(node_ctx, context).await?;
+            let mut limit = records::READ_LIMIT;
+            self.refresh(node_ctx, context, &mut limit).await?;
         }
         let (wanted, mut persisted) = (cached().min(Some(revision)), self.0.persisted.subscribe());
         // The sender lives as long as the cache.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::records_client::RecordsClient;
 use quorate_proto::raft::v1::{
@@ -23,12 +24,15 @@ use quorate_router::write::{propose_local, rejected};
 use quorate_state_machine::CommandResponse;
 use quorate_state_machine::command::encode_swap;
 use quorate_storage::{RowKey, RowKind};
+use quorate_util::time_limit::TimeLimit;
 use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 /// How long one voter may take to read, before another is asked.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// It doubles after a round of timeouts, because the link may be slow or the record large.
+pub(super) const READ_LIMIT: TimeLimit = TimeLimit::new(READ_TIMEOUT, TIMEOUT_MAX);
 
 /// Prepares an authenticated request to a node in the map.
 pub(super) fn call<T>(
@@ -72,17 +76,38 @@ pub(crate) async fn read<T: Message + Default>(
     key: &str,
     known: u64,
 ) -> Result<(u64, T), Failure> {
-    let request = ReadRecordRequest { key: key.to_owned(), known };
+    let mut limit = READ_LIMIT;
+    read_within(node_ctx, context, key, known, &mut limit).await
+}
+
+/// Like [`read`], with a limit for other voters that the caller keeps between reads.
+pub(super) async fn read_within<T: Message + Default>(
+    node_ctx: &Arc<NodeContext>,
+    context: &RequestContext,
+    key: &str,
+    known: u64,
+    limit: &mut TimeLimit,
+) -> Result<(u64, T), Failure> {
+    let (request, mut local_limit) = (ReadRecordRequest { key: key.to_owned(), known }, READ_LIMIT);
     // The request may itself have been forwarded.
     let context = &RequestContext { hops: 0, ..context.clone() };
     loop {
-        let local =
-            timeout(READ_TIMEOUT.min(context.remaining()), read_local(node_ctx, context, &request));
+        let (started, time) = (Instant::now(), local_limit.get().min(context.remaining()));
+        let local = timeout(time, read_local(node_ctx, context, &request));
         let response = match local.await {
             Ok(Ok(response)) => Ok(response),
             _ => {
-                let (meta, request) = (peers::meta_group(node_ctx), PeerRead(&request));
-                peers::call(node_ctx, context, Target::Replica(&meta), &request).await.into_result()
+                local_limit.record(started.elapsed());
+                let (started, each) = (Instant::now(), limit.get());
+                let (meta, request) = (peers::meta_group(node_ctx), PeerRead(&request, each));
+                let sent = peers::call(node_ctx, context, Target::Replica(&meta), &request).await;
+                match &sent {
+                    // A wait for one silent voter must not raise the limit.
+                    Forwarded::Ok(_) => limit.record(started.elapsed().min(each / 2)),
+                    _ if started.elapsed() >= each => limit.record(each),
+                    _ => {}
+                }
+                sent.into_result()
             }
         };
         if let Ok(response) = response {
@@ -172,7 +197,7 @@ pub(super) async fn swap_local(
     }
 }
 
-struct PeerRead<'a>(&'a ReadRecordRequest);
+struct PeerRead<'a>(&'a ReadRecordRequest, Duration);
 
 #[tonic::async_trait]
 impl Forward for PeerRead<'_> {
@@ -181,7 +206,7 @@ impl Forward for PeerRead<'_> {
     const IS_FROM_CLIENT: bool = false;
 
     fn patience(&self) -> Patience {
-        Patience::Each(READ_TIMEOUT)
+        Patience::Each(self.1)
     }
 
     fn may_try_another(&self, _: &Failure) -> bool {
