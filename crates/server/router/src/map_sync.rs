@@ -14,6 +14,7 @@ use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::{ClusterMap, Failure, GetMapRequest, GetMapResponse};
 use quorate_raft::GroupId;
 use quorate_state_machine::{Map, map_rules};
+use quorate_util::time_limit::TimeLimit;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::transport::Channel;
@@ -26,7 +27,7 @@ use crate::peers::{self, Target};
 use crate::read::{Consistency, ReadRoute, ready};
 
 /// The time limit of one sync.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+const SYNC_LIMIT: TimeLimit = TimeLimit::new(Duration::from_secs(2), Duration::from_secs(12));
 
 /// A record that does not exist, and is read only as a barrier.
 const BARRIER_KEY: &str = "map-barrier";
@@ -35,24 +36,33 @@ const BARRIER_KEY: &str = "map-barrier";
 /// before it began, which bounds the cost of a flood of unknown names.
 #[derive(Debug, Default)]
 pub struct MetaGroupSync {
-    /// When the last successful sync began.
-    synced: Mutex<Option<Instant>>,
+    /// When the last successful sync began, and the limit that follows the last attempt.
+    state: Mutex<(Option<Instant>, Option<TimeLimit>)>,
 }
 
 impl MapSync for MetaGroupSync {
     fn sync<'a>(&'a self, node_ctx: &'a Arc<NodeContext>, since: Instant) -> BoxFuture<'a, bool> {
         Box::pin(async move {
-            let mut synced = self.synced.lock().await;
+            let mut state = self.state.lock().await;
+            let (synced, limit) = &mut *state;
+            let limit = limit.get_or_insert(SYNC_LIMIT);
             let started = Instant::now();
-            if *synced < Some(since) && timeout(SYNC_TIMEOUT, sync(node_ctx)).await == Ok(true) {
-                *synced = Some(started);
+            if *synced < Some(since) {
+                let time = limit.get();
+                // Counts as a timeout if the caller gives up first.
+                limit.record(time);
+                if timeout(time, sync(node_ctx, time)).await == Ok(true) {
+                    *synced = Some(started);
+                }
+                // Doubled, because the voters divide the limit.
+                limit.record(started.elapsed() * 2);
             }
             *synced >= Some(since)
         })
     }
 }
 
-async fn sync(node_ctx: &Arc<NodeContext>) -> bool {
+async fn sync(node_ctx: &Arc<NodeContext>, time: Duration) -> bool {
     if let Some(meta) = node_ctx.engine.shards().get(GroupId::META).filter(|it| it.is_serving()) {
         let context = RequestContext::internal();
         let route = ready(node_ctx, &context, &meta, &Consistency::Linearizable).await;
@@ -61,8 +71,8 @@ async fn sync(node_ctx: &Arc<NodeContext>) -> bool {
         }
     }
     let Some(known) = node_ctx.map.get() else { return false };
-    let (context, meta) = (RequestContext::internal(), peers::meta_group(node_ctx));
-    let request = CurrentMap { newer_than: known.proto().epoch };
+    let (context, meta) = (RequestContext::untimed(), peers::meta_group(node_ctx));
+    let request = CurrentMap { newer_than: known.proto().epoch, time };
     let current = peers::call(node_ctx, &context, Target::Replica(&meta), &request).await;
     current.into_result().is_ok_and(|it| adopt(node_ctx, known.proto(), it).is_some())
 }
@@ -80,6 +90,7 @@ fn adopt(node_ctx: &NodeContext, known: &ClusterMap, mut current: GetMapResponse
 /// Makes a voter's map current, and fetches it.
 struct CurrentMap {
     newer_than: u64,
+    time: Duration,
 }
 
 #[tonic::async_trait]
@@ -89,7 +100,7 @@ impl Forward for CurrentMap {
     const IS_FROM_CLIENT: bool = false;
 
     fn patience(&self) -> Patience {
-        Patience::Shared(SYNC_TIMEOUT)
+        Patience::Shared(self.time)
     }
 
     fn may_try_another(&self, _: &Failure) -> bool {
