@@ -15,7 +15,9 @@ use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
 use quorate_router::metrics::ShedReason;
 use quorate_router::node_context::NodeContext;
+use quorate_util::time_limit::TimeLimit;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::cursors::{Cursors, Point, Work};
@@ -26,6 +28,8 @@ use crate::transfer::Source;
 
 /// The longest pause after no replica has served a read.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The time limit of a read. The most allows for a page of 4 MiB from another node.
+const READ_LIMIT: TimeLimit = TimeLimit::new(Duration::from_secs(5), Duration::from_secs(150));
 
 /// The watchers of one listener.
 pub(crate) struct Watches {
@@ -79,6 +83,7 @@ impl Watches {
                 term: AtomicU64::new(now.term),
                 wants_previous: AtomicBool::new(false),
                 dropped: OnceLock::new(),
+                history_limit: Mutex::new(READ_LIMIT),
             });
             let task = AbortOnDropHandle::new(tokio::spawn(feed.clone().run()));
             Arc::new(RunningFeed { feed, _task: task })
@@ -101,10 +106,17 @@ struct Feed {
     wants_previous: AtomicBool,
     /// Set once the keyspace is gone.
     dropped: OnceLock<Failure>,
+    /// The limit for the watchers' own reads.
+    history_limit: Mutex<TimeLimit>,
 }
 
 impl Feed {
-    async fn read(&self, query: Query, user: User) -> Result<ReadEtcdResponse, Failure> {
+    async fn read(
+        &self,
+        query: Query,
+        user: User,
+        limit: &Mutex<TimeLimit>,
+    ) -> Result<ReadEtcdResponse, Failure> {
         let request = ReadEtcdRequest {
             keyspace: self.id,
             serializable: true,
@@ -112,17 +124,22 @@ impl Feed {
             defers: true,
             ..ReadEtcdRequest::default()
         };
-        let context = RequestContext { principal: user, ..RequestContext::internal() };
-        self.keyspace.shards.read(&self.node_ctx, &context, request).await
+        let deadline = Instant::now() + limit.lock().get();
+        let context = RequestContext { principal: user, deadline, ..RequestContext::internal() };
+        let result = self.keyspace.shards.read(&self.node_ctx, &context, request).await;
+        // Doubled, because the replicas divide the limit.
+        limit.lock().record(context.started.elapsed() * 2);
+        result
     }
 
     async fn run(self: Arc<Self>) {
+        let limit = Mutex::new(READ_LIMIT);
         loop {
             let Point { revision: after, log_time: after_time } = self.cursors.lock().head();
             let defers_previous = !self.wants_previous.load(Ordering::Relaxed);
             let changes =
                 EtcdChanges { after, after_time, defers_previous, ..EtcdChanges::default() };
-            match self.read(Query::Changes(changes), None).await {
+            match self.read(Query::Changes(changes), None, &limit).await {
                 Ok(ReadEtcdResponse { state, events, compacted, .. }) => {
                     let state = state.unwrap_or_default();
                     self.term.fetch_max(state.term, Ordering::Relaxed);
@@ -188,7 +205,7 @@ impl Subscription {
     }
 
     pub async fn read(&self, query: Query, user: User) -> Result<ReadEtcdResponse, Failure> {
-        self.running.feed.read(query, user).await
+        self.running.feed.read(query, user, &self.running.feed.history_limit).await
     }
 
     pub fn source(&self, user: User) -> Source {
