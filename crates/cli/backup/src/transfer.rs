@@ -11,6 +11,7 @@ mod definition;
 mod error;
 mod importer;
 mod mode;
+mod pace;
 mod prefetch;
 mod rate;
 mod revision;

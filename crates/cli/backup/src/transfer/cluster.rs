@@ -13,13 +13,10 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::transfer::error::{Error, Result, is_transient};
-use crate::transfer::importer::Pace;
+use crate::transfer::pace::{IMPORT_BYTES_MAX, Pace};
 
 const PATIENCE_DEFAULT: Duration = Duration::from_secs(120);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
-
-/// The size of all imports in flight, and also that of all rows that wait for a full batch.
-pub(crate) const IMPORT_BYTES_MAX: usize = 4 << 20;
 
 /// A client that retries transient failures for a limited time.
 ///

@@ -4,7 +4,6 @@
 //! in which no other request has its keys, and a shard rejects it once it has seen a later round.
 
 mod leased;
-mod pace;
 #[cfg(test)]
 mod tests;
 
@@ -26,16 +25,10 @@ use tokio::task::JoinSet;
 
 use self::leased::LeasePolicy;
 pub use self::leased::{Leased, LeasedKeys};
-pub(crate) use self::pace::Pace;
-use crate::transfer::cluster::{Cluster, IMPORT_BYTES_MAX, ImportBudget, find};
+use crate::transfer::cluster::{Cluster, ImportBudget, find};
 use crate::transfer::error::{Error, Result};
+use crate::transfer::pace::{BATCH_BYTES_MAX, IMPORT_BYTES_MAX, ROW_OVERHEAD};
 use crate::transfer::prefetch::task_result;
-
-/// The size of a batch, unless it has a single row.
-const BATCH_BYTES_MAX: usize = 1 << 20;
-
-/// The size that a row has besides its key and value. It limits a batch to 8,192 rows.
-const ROW_OVERHEAD: usize = 128;
 
 /// The least size that a request counts for, which limits the number of small ones.
 const REQUEST_BYTES_MIN: usize = 64 << 10;
@@ -255,7 +248,8 @@ async fn import(cluster: Cluster, mut request: ImportRequest) -> Result<ImportRe
     request.history_mark = cluster.history_mark();
     let mut retries = 0..STALE_MAP_RETRIES;
     loop {
-        let sent = cluster.retry(|| cluster.pace.send(cluster.client(), request.clone())).await;
+        let import = |piece| cluster.client().import(piece);
+        let sent = cluster.retry(|| cluster.pace.send(request.clone(), import)).await;
         let error = match sent {
             Err(Error::Client(error))
                 if matches!(error.reason(), Some(WrongMode | BadKeyspace | NoPartition)) =>

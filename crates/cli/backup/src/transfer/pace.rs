@@ -3,13 +3,18 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate_client::Client;
 use quorate_client::api::{ImportRequest, ImportResponse};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::{BATCH_BYTES_MAX, ROW_OVERHEAD};
-use crate::transfer::cluster::IMPORT_BYTES_MAX;
+/// The size of all imports in flight, and also that of all rows that wait for a full batch.
+pub(crate) const IMPORT_BYTES_MAX: usize = 4 << 20;
+
+/// The size of a batch, unless it has a single row.
+pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// The size that a row has besides its key and value. It limits a batch to 8,192 rows.
+pub(crate) const ROW_OVERHEAD: usize = 128;
 
 /// The first and least size of a piece.
 const PIECE_BYTES_MIN: usize = 32 << 10;
@@ -30,10 +35,10 @@ impl Pace {
     }
 
     /// Sends the first rows of a request, which has only one kind, and returns their number.
-    pub async fn send(
+    pub async fn send<F: Future<Output = quorate_client::Result<ImportResponse>>>(
         &self,
-        client: &Client,
         mut piece: ImportRequest,
+        import: impl FnOnce(ImportRequest) -> F,
     ) -> quorate_client::Result<(usize, ImportResponse)> {
         let limit = self.piece_bytes.load(Ordering::Relaxed);
         let (rows, bytes) = prefix(&piece, limit);
@@ -42,7 +47,7 @@ impl Pace {
         let permits = (bytes.saturating_mul(BATCH_BYTES_MAX) / limit).min(IMPORT_BYTES_MAX);
         let _permit = self.in_flight.acquire_many(permits as u32).await;
         let started = Instant::now();
-        let result = client.import(piece).await;
+        let result = import(piece).await;
         let periods = (started.elapsed().as_secs() / PIECE_TIME.as_secs()) as usize;
         if periods > 1 {
             self.piece_bytes.fetch_min((limit / periods).max(PIECE_BYTES_MIN), Ordering::Relaxed);
@@ -66,4 +71,35 @@ fn prefix(request: &ImportRequest, limit: usize) -> (usize, usize) {
         (rows, bytes) = (rows + 1, bytes + size + ROW_OVERHEAD);
     }
     (rows, bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::api::ImportRow;
+
+    use super::*;
+
+    /// Returns the size in KiB of the last of ten pieces over a link of this speed.
+    async fn settled(pace: &Pace, kib_per_second: u32) -> usize {
+        let row = ImportRow { value: vec![0; 1_024 - ROW_OVERHEAD].into(), ..Default::default() };
+        let batch = ImportRequest { rows: vec![row; 1_024], ..Default::default() };
+        let import = async |piece: ImportRequest| {
+            let time = Duration::from_secs(piece.rows.len() as u64) / kib_per_second;
+            tokio::time::sleep(time).await;
+            Ok(ImportResponse::default())
+        };
+        let mut rows = 0;
+        for _ in 0..10 {
+            rows = pace.send(batch.clone(), import).await.unwrap().0;
+        }
+        rows
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pieces_follow_the_speed_of_the_link() {
+        let pace = Pace::new();
+        assert_eq!(settled(&pace, 16).await, 64);
+        assert_eq!(settled(&pace, 10_000).await, 1_024);
+        assert_eq!(settled(&pace, 32).await, 128);
+    }
 }
