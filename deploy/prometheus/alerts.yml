@@ -71,7 +71,7 @@ groups:
           severity: warning
         annotations:
           summary: >-
-            The link between {{ $labels.instance }} and node {{ $labels.peer }} is cut or flapping
+            The link between {{ $labels.instance }} and node {{ $labels.peer }} is cut or unreliable
           description: >-
             Other nodes reach both, so no repair starts. Leaders that are not pinned move away from
             both ends until the link is stable.
@@ -222,6 +222,20 @@ groups:
             Leaders move to other nodes until it recovers. If another node fails meanwhile, writes
             may have to wait for this disk.
           runbook: "docs/monitoring.md#quoratediskslow"
+      - alert: QuorateNodeSlow
+        expr: >-
+          max_over_time(quorate_node_slow[2m]) > 0
+          unless max_over_time(quorate_disk_slow[10m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            {{ $labels.instance }} is much slower than the other nodes, or freezes repeatedly
+          description: >-
+            Leaders avoid it until it has been stable for a while. kvctl status and its log name
+            the cause. If another node fails meanwhile, requests may have to wait for this one.
+          runbook: "docs/monitoring.md#quoratenodeslow"
       - alert: QuorateClockOffset
         expr: abs(quorate_clock_offset_seconds) > 0.5
         for: 2m

@@ -362,6 +362,25 @@ tests:
               ALERTS{alertname="QuorateDiskSlow", alertstate="firing",
               instance="bad", job="quorate", severity="warning"}
             value: 1
+  - name: QuorateNodeSlow
+    interval: 1m
+    input_series:
+      - series: 'quorate_node_slow{job="quorate", instance="bad"}'
+        values: '1+0x60'
+      - series: 'quorate_disk_slow{job="quorate", instance="bad"}'
+        values: '0+0x60'
+      - series: 'quorate_node_slow{job="quorate", instance="good"}'
+        values: '1 0+0x59'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateNodeSlow", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
   - name: QuorateClockOffset
     interval: 1m
     input_series:
