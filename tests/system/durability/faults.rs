@@ -125,11 +125,12 @@ async fn crdts_lose_no_update_to_nodes_that_return_retired_or_rolled_back() {
 
 /// Runs each gray fault once. Requests have a deadline, so no other cluster may run meanwhile.
 async fn assert_serves_through_gray_faults(plan: Plan) {
-    if !met("the gray faults", Need::Fuse) {
+    if !met("the gray faults", Need::Fuse) || !met("the gray faults", Need::ControlGroups) {
         return;
     }
     slots::run_alone();
-    let faults = FaultKind::named("gray").expect("the gray faults");
+    let mut faults = FaultKind::named("gray").expect("the gray faults");
+    faults.retain(|kind| kind.is_supported_by(plan.network));
     if let Some(failure) = failure(Plan { faults, processes: 6, defaults: true, ..plan }).await {
         panic!("{failure}");
     }

@@ -27,6 +27,7 @@ use crate::cluster::Cluster;
 use crate::links::Link;
 use crate::workers::Workers;
 
+pub(crate) use gray::FREEZE_PERIOD;
 pub use host::FaultResources;
 pub use kind::{FaultKind, distribute};
 pub use shards::Reshardings;
@@ -67,8 +68,8 @@ enum Undo {
     Disk,
     /// Remove the sync delay.
     SlowDisk,
-    /// Remove the sync delay of this node, in a cluster where each has a slow disk.
-    Syncs(u64),
+    /// Remove the delays of this node's disk, in a cluster where each has a slow disk.
+    Delays(u64),
     /// Remove the node from its cgroup.
     Cgroup(Cgroup),
 }
@@ -78,6 +79,8 @@ enum Undo {
 enum Repeat {
     /// Open and close these links.
     Links { links: Vec<(u64, u64)>, closed: Link, for_ms: u64, open_ms: u64 },
+    /// Resume this paused node, and pause it again.
+    Freezes(u64),
     /// Transfer a leadership.
     Transfers,
 }
@@ -212,7 +215,12 @@ impl Nemesis<'_> {
             FaultKind::GrayLink | FaultKind::GrayOneWay | FaultKind::GrayFlapping => {
                 self.cut_one_link(kind).await
             }
-            FaultKind::GrayDisk => self.slow_one_disk().await,
+            FaultKind::GrayDisk | FaultKind::GrayReads => self.slow_one_disk(kind).await,
+            FaultKind::GrayMtu | FaultKind::GrayLoss | FaultKind::GraySlow => {
+                self.degrade_links(kind).await
+            }
+            FaultKind::GrayCpu => self.starve_leader().await,
+            FaultKind::GrayFreeze => self.freeze_leader().await,
             FaultKind::Memory => self.limit_memory().await,
             FaultKind::Cpu => self.limit_cpu().await,
             FaultKind::Storm => unreachable!("a storm consists of the others"),
@@ -294,6 +302,7 @@ impl Nemesis<'_> {
                         self.set_links(links, *closed);
                         tokio::time::sleep(Duration::from_millis(*for_ms)).await;
                     }
+                    Repeat::Freezes(node) => self.freeze_again(*node, end).await,
                     Repeat::Transfers => {
                         // A shard may be without a leader at the moment.
                         let _ = self.transfer_leader().await;
@@ -324,7 +333,10 @@ impl Nemesis<'_> {
                 Undo::Clocks(nodes) => self.reset_clocks(&nodes).await,
                 Undo::Disk => self.resources.free_disk(),
                 Undo::SlowDisk => self.resources.speed_disk_up(),
-                Undo::Syncs(node) => self.cluster.slow_disk(node).set_sync(Duration::ZERO),
+                Undo::Delays(node) => {
+                    self.cluster.slow_disk(node).set_sync(Duration::ZERO);
+                    self.cluster.slow_disk(node).set_read(Duration::ZERO);
+                }
                 Undo::Cgroup(group) => drop(group),
             }
         }

@@ -27,6 +27,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
+use crate::link::PACKET_BYTES_MAX;
 use crate::namespaces::Namespaces;
 use crate::sockets::SocketOwners;
 
@@ -89,7 +90,7 @@ impl Links {
         match link {
             Link::Slow { .. } => self.namespaces.is_none(),
             Link::Lossy { .. } => self.namespaces.is_some(),
-            Link::Open | Link::Blackhole | Link::Cut => true,
+            Link::Open | Link::SmallPackets | Link::Blackhole | Link::Cut => true,
         }
     }
 
@@ -298,14 +299,15 @@ async fn pump(
         }
         match now {
             Link::Open | Link::Lossy { .. } => {}
+            Link::SmallPackets if count <= PACKET_BYTES_MAX => {}
             Link::Slow { delay, jitter, bytes_per_second } => {
                 // Data that arrives during the delay is forwarded as the next chunk.
                 let jitter = jitter.mul_f64(rand::rng().random());
                 let sent = Duration::from_secs_f64(count as f64 / bytes_per_second.max(1) as f64);
                 tokio::time::sleep(delay + jitter + sent).await;
             }
-            Link::Blackhole => {
-                if link.wait_for(|link| *link != Link::Blackhole).await.is_err() {
+            Link::Blackhole | Link::SmallPackets => {
+                if link.wait_for(|link| *link != now).await.is_err() {
                     return;
                 }
             }

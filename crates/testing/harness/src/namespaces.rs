@@ -16,7 +16,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use crate::command::run;
-use crate::link::{CLIENTS, Link};
+use crate::link::{CLIENTS, Link, PACKET_BYTES_MAX};
 
 /// The environment variable that [`enter`] sets.
 const ENTERED: &str = "KVHARNESS_ENTERED";
@@ -160,6 +160,18 @@ impl Namespaces {
         run("nft", &["-f", "-"], &self.rules()).expect("nftables takes rules in our own network");
     }
 
+    /// Limits the bandwidth of a node in each direction, for as long as the network exists.
+    ///
+    /// # Errors
+    /// Names the command that failed.
+    pub fn limit_bandwidth(&self, node: u64, kilobits: u32) -> Result<(), String> {
+        let filter = format!("root tbf rate {kilobits}kbit burst 16k latency 200ms");
+        let outside = format!("qdisc add dev q{}x{node} {filter}\n", self.number);
+        run("tc", &["-batch", "-"], &outside)?;
+        let inside = format!("qdisc add dev eth0 {filter}\n");
+        run("tc", &["-netns", &self.name(node), "-batch", "-"], &inside).map(drop)
+    }
+
     pub(crate) fn heal(&mut self) {
         let all: Vec<(u64, u64)> = self.links.keys().copied().collect();
         self.set(&all, Link::Open);
@@ -192,6 +204,7 @@ impl Namespaces {
                 Link::Lossy { percent } => {
                     format!("numgen random mod 100 < {percent} counter drop")
                 }
+                Link::SmallPackets => format!("meta length > {PACKET_BYTES_MAX} counter drop"),
                 Link::Slow { .. } => unreachable!("`Links::can` says no"),
             };
             let _ = writeln!(rules, "ip saddr {caller} ip daddr {called} tcp dport {port} {what}");

@@ -1,10 +1,11 @@
-//! A passthrough FUSE file system with a configurable sync delay, with power cuts that tear and
+//! A passthrough FUSE file system with configurable delays, with power cuts that tear and
 //! reorder unsynced writes, and with failing syncs, reads and writes.
 
 mod faults;
 mod passthrough;
 mod unsynced;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +25,9 @@ use self::unsynced::Unsynced;
 /// The number of FUSE threads. A sync occupies one for its whole delay.
 const THREADS: usize = 16;
 
+/// How often the kernel's cache is emptied while reads are slow.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
+
 /// A mounted directory, unmounted and deleted on drop.
 ///
 /// Declare it before the cluster that uses it, so that no files are open when it is dropped.
@@ -42,6 +46,9 @@ pub struct SlowDisk {
 struct Controls {
     sync_micros: AtomicU64,
     syncs: AtomicU64,
+    read_micros: AtomicU64,
+    /// The inodes that have been opened, and so may have cached pages.
+    opened: Mutex<BTreeSet<u64>>,
     /// Selects the paths whose syncs have no effect.
     ignores_sync: Mutex<Option<IgnoresSync>>,
     /// `None` if power cuts are not simulated, and after one.
@@ -152,6 +159,26 @@ impl SlowDisk {
     /// Sets the delay added to each sync of a file or directory.
     pub fn set_sync(&self, time: Duration) {
         self.controls.sync_micros.store(time.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    /// Sets the delay added to each read. While there is one, the kernel's cache is emptied several
+    /// times a second, as if the disk held far more data than fits in memory.
+    pub fn set_read(&self, time: Duration) {
+        if self.controls.read_micros.swap(time.as_micros() as u64, Ordering::Relaxed) > 0 {
+            return;
+        }
+        let controls = Arc::downgrade(&self.controls);
+        let is_slow = |it: &Arc<Controls>| it.read_micros.load(Ordering::Relaxed) > 0;
+        std::thread::spawn(move || {
+            while let Some(controls) = controls.upgrade().filter(is_slow) {
+                let (kernel, opened) =
+                    (controls.notifier.lock().clone(), controls.opened.lock().clone());
+                let Some(kernel) = kernel else { return };
+                // The kernel may have forgotten an inode.
+                opened.into_iter().for_each(|it| drop(kernel.inval_inode(INodeNo(it), 0, 0)));
+                std::thread::sleep(EVICTION_INTERVAL);
+            }
+        });
     }
 
     /// Returns the number of completed syncs.

@@ -21,7 +21,7 @@ use tonic::{Request, Status, Streaming};
 const DEADLINE: Duration = Duration::from_secs(2);
 
 const LEASE_TTL: Duration = Duration::from_secs(30);
-static VALUE: [u8; 1024] = [b'v'; 1024];
+static VALUE: [u8; 2048] = [b'v'; 2048];
 
 /// What a client repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -99,6 +99,12 @@ impl Cluster {
         http::get(&self.metrics_address(id), path, RPC_TIMEOUT).expect("the listener responds")
     }
 
+    /// Whether a node passes the probe that load balancers use.
+    #[must_use]
+    pub fn is_serving(&self, id: u64) -> bool {
+        http::get(&self.metrics_address(id), "/servingz", RPC_TIMEOUT).is_ok_and(|it| it.0 == 200)
+    }
+
     /// The value of a metric without labels.
     #[must_use]
     pub fn metric(&self, id: u64, name: &str) -> f64 {

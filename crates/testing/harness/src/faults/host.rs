@@ -75,7 +75,7 @@ impl FaultResources {
             }
             resources.slow = Some(disk);
         }
-        if kinds.contains(&FaultKind::GrayDisk) {
+        if kinds.contains(&FaultKind::GrayDisk) || kinds.contains(&FaultKind::GrayReads) {
             resources.slow_disks_error = cluster.use_slow_disks().err().map(|it| it.to_string());
         }
         if has(FaultKind::Clock) || has(FaultKind::ClockDrift) {

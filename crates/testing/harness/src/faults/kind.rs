@@ -161,6 +161,20 @@ kinds! {
     GrayFlapping "gray-flapping",
     /// Delays every sync of one node by 1.5 s.
     GrayDisk "gray-disk",
+    /// Delays every disk read of a leader by 1.5 s.
+    GrayReads "gray-reads",
+    /// Drops the large packets between a leader and its peers. Requests at that node may fail if it
+    /// fails /servingz, which also holds for the next three faults.
+    GrayMtu "gray-mtu",
+    /// Drops 10% of those packets; needs --network namespaces.
+    GrayLoss "gray-loss",
+    /// Delays those packets by 0.3 to 0.5 s each way; needs --network proxies.
+    GraySlow "gray-slow",
+    /// Limits a leader to 2% of a CPU.
+    GrayCpu "gray-cpu",
+    /// Pauses a leader for 3 s in every 11. From the third pause, no request may fail at the other
+    /// nodes.
+    GrayFreeze "gray-freeze",
 }
 
 impl FaultKind {
@@ -214,6 +228,12 @@ impl FaultKind {
         self.name().starts_with("gray-")
     }
 
+    /// Whether the faulty node may fail its serving probe instead of serving.
+    pub(crate) fn may_stop_serving(self) -> bool {
+        use FaultKind::{GrayCpu, GrayLoss, GrayMtu, GraySlow};
+        matches!(self, GrayMtu | GrayLoss | GraySlow | GrayCpu)
+    }
+
     /// Whether the fault needs a cluster of at least five nodes.
     #[must_use]
     pub fn needs_five_nodes(self) -> bool {
@@ -261,8 +281,9 @@ impl FaultKind {
     #[must_use]
     pub fn is_supported_by(self, network: Network) -> bool {
         match self {
-            FaultKind::Loss => network == Network::Namespaces,
+            FaultKind::Loss | FaultKind::GrayLoss => network == Network::Namespaces,
             FaultKind::Slow
+            | FaultKind::GraySlow
             | FaultKind::Add
             | FaultKind::Drain
             | FaultKind::Remove

@@ -1,5 +1,5 @@
-//! Judges a gray failure: after a grace period no request fails at any node, leaders move only a
-//! few times, and they return afterwards.
+//! Judges a gray failure: after a grace period no request fails at any node that claims to serve,
+//! leaders move only a few times, and they return afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,14 +12,15 @@ use tokio::task::JoinSet;
 use super::plan::Plan;
 use crate::clients::pinned::{Pinned, Routine, RoutineError};
 use crate::cluster::{Cluster, TIMEOUT};
+use crate::faults::{ActiveFault, FREEZE_PERIOD, FaultKind};
 use crate::keyspace::NAME;
 use crate::wait::try_until;
 
 /// How long requests may fail after a fault begins.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// How long a gray failure lasts, including the grace period.
-pub(super) const DURATION: Duration = Duration::from_secs(20);
+/// How long a gray failure lasts after its grace period.
+const JUDGED: Duration = Duration::from_secs(10);
 
 /// The pause between two rounds of a client.
 const PAUSE: Duration = Duration::from_millis(400);
@@ -29,6 +30,16 @@ const TERMS_MAX: u64 = 4;
 
 /// How long leaders may avoid a node or link that works again.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// Returns how long requests may fail. A recurring freeze counts from just before its third time.
+fn grace(kind: FaultKind) -> Duration {
+    if kind == FaultKind::GrayFreeze { FREEZE_PERIOD * 19 / 10 } else { GRACE }
+}
+
+/// Returns how long a gray failure lasts, including the grace period.
+pub(super) fn duration(kind: FaultKind) -> Duration {
+    grace(kind) + JUDGED
+}
 
 /// One execution of a routine.
 struct Round {
@@ -80,18 +91,30 @@ impl Availability {
     }
 
     /// Stops the clients. Call it before healing the fault. Returns a summary and the violations.
-    pub(super) async fn judge(self, cluster: &Cluster, begun: Instant) -> (String, Vec<String>) {
+    pub(super) async fn judge(
+        self,
+        cluster: &Cluster,
+        fault: &ActiveFault,
+        begun: Instant,
+    ) -> (String, Vec<String>) {
+        let is_excused = |id: &u64| {
+            fault.nodes.contains(id)
+                && (fault.kind == FaultKind::GrayFreeze
+                    || fault.kind.may_stop_serving() && !cluster.is_serving(*id))
+        };
+        let judged = Vec::from_iter(cluster.ids().into_iter().filter(|id| !is_excused(id)));
         self.shared.stop.store(true, Ordering::Relaxed);
         let rounds: Vec<Round> = self.clients.join_all().await.into_iter().flatten().collect();
+        let from = |id| judged.contains(&id).then(|| begun + grace(fault.kind));
         let mut violations: Vec<String> =
-            cluster.ids().into_iter().flat_map(|id| violations_at(id, &rounds, begun)).collect();
+            cluster.ids().into_iter().flat_map(|id| violations_at(id, &rounds, from(id))).collect();
         for (group, term) in terms(cluster).await {
             let used = self.terms.get(&group).map_or(0, |before| term.saturating_sub(*before));
             if used > TERMS_MAX {
                 violations.push(format!("shard {group} used {used} terms, more than {TERMS_MAX}"));
             }
         }
-        let during = || rounds.iter().filter(|it| it.begun >= begun);
+        let during = || rounds.iter().filter(|it| it.begun >= begun && judged.contains(&it.node));
         let failed = || during().filter(|it| it.result.is_err());
         let last = failed().map(|it| it.begun - begun).max();
         let last = last.map(|it| format!(", the last from {it:.1?}")).unwrap_or_default();
@@ -119,11 +142,11 @@ async fn repeat(
     rounds
 }
 
-/// Judges the rounds at one node, for a fault that began at `begun`.
-fn violations_at(node: u64, rounds: &[Round], begun: Instant) -> Vec<String> {
+/// Judges the rounds at one node, which must serve those that begin `from` a time, if there is one.
+fn violations_at(node: u64, rounds: &[Round], from: Option<Instant>) -> Vec<String> {
     let (mut judged, mut causes) = (0, BTreeMap::<&str, u32>::new());
     for round in rounds.iter().filter(|it| it.node == node) {
-        let is_judged = round.begun >= begun + GRACE;
+        let is_judged = from.is_some_and(|from| round.begun >= from);
         judged += u32::from(is_judged);
         let cause = match &round.result {
             Err(RoutineError::Wrong(what)) => *what,
@@ -134,7 +157,7 @@ fn violations_at(node: u64, rounds: &[Round], begun: Instant) -> Vec<String> {
     }
     let describe =
         |(cause, count)| format!("{count} of {judged} rounds at n{node} failed: {cause}");
-    let idle = (judged == 0).then(|| format!("no round began at n{node} after {GRACE:?}"));
+    let idle = from.filter(|_| judged == 0).map(|_| format!("no round at n{node} was judged"));
     causes.into_iter().map(describe).chain(idle).collect()
 }
 
@@ -172,12 +195,13 @@ mod tests {
         let judge = |second, error| {
             let at = |begun, result| Round { node: 1, begun, result };
             let failed = at(begun + Duration::from_secs(second), Err(error));
-            violations_at(1, &[failed, at(begun + DURATION, Ok(()))], begun)
+            violations_at(1, &[failed, at(begun + 2 * GRACE, Ok(()))], Some(begun + GRACE))
         };
         let late = RoutineError::Unavailable("late".into());
         assert_eq!(judge(9, late.clone()), [""; 0]);
         assert_eq!(judge(10, late), ["1 of 2 rounds at n1 failed: late"]);
         assert_eq!(judge(0, RoutineError::Wrong("stale")), ["1 of 1 rounds at n1 failed: stale"]);
-        assert_eq!(violations_at(2, &[], begun), ["no round began at n2 after 10s"]);
+        assert_eq!(violations_at(2, &[], Some(begun)), ["no round at n2 was judged"]);
+        assert_eq!(violations_at(2, &[], None), [""; 0]);
     }
 }

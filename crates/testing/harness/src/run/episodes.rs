@@ -81,6 +81,13 @@ impl ActiveRun<'_> {
                 }
                 for _ in 0..MAX_ATTEMPTS {
                     let episode = self.episode(*kind, plan).await;
+                    // After a node's later faults, leaders stay away for minutes.
+                    if kind.is_gray() && episodes.is_empty() {
+                        let back = availability::wait_leaders_returned(&self.testbed.cluster);
+                        let late = Box::pin(back).await.err();
+                        let describe = |why| timed_out(format!("after {kind}, {why}"));
+                        self.violations.extend(late.map(describe));
+                    }
                     let missed = episode.what.is_err() && kind.can_miss();
                     episodes.push(episode);
                     if !missed {
@@ -120,7 +127,8 @@ impl ActiveRun<'_> {
                 let hold = nemesis.time(&fault, plan.time);
                 nemesis.hold(&fault, hold).await;
                 if let Some(pinned) = pinned {
-                    let (summary, found) = Box::pin(pinned.judge(nemesis.cluster, begun)).await;
+                    let (summary, found) =
+                        Box::pin(pinned.judge(nemesis.cluster, &fault, begun)).await;
                     self.progress.say(&format!("{kind}: {summary}"));
                     if !found.is_empty() {
                         let what = format!("during {kind} ({target}), {}", found.join("; "));
@@ -187,10 +195,6 @@ impl ActiveRun<'_> {
         if self.workers.is_crdt() {
             let open = self.testbed.cluster.wait_writers_open().await;
             self.violations.extend(open.err().map(|why| timed_out(format!("after {kind}, {why}"))));
-        }
-        if kind.is_gray() {
-            let back = Box::pin(availability::wait_leaders_returned(&self.testbed.cluster)).await;
-            self.violations.extend(back.err().map(|why| timed_out(format!("after {kind}, {why}"))));
         }
         (since - healed, served.saturating_duration_since(since))
     }
@@ -269,7 +273,7 @@ impl Nemesis<'_> {
     /// Chooses the duration of a fault in a run of this length.
     fn time(&mut self, fault: &ActiveFault, run: Duration) -> Duration {
         let seconds = match fault.kind {
-            kind if kind.is_gray() => return availability::DURATION,
+            kind if kind.is_gray() => return availability::duration(kind),
             // These faults are complete once injected.
             FaultKind::Restart
             | FaultKind::Add

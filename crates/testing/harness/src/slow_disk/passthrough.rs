@@ -160,6 +160,7 @@ impl Passthrough {
 
     fn opened(&self, number: INodeNo, file: File) -> FileHandle {
         let open = self.numbers.fetch_add(1, Ordering::Relaxed);
+        self.controls.opened.lock().insert(number.0);
         self.files.lock().insert(open, (number, Arc::new(file)));
         FileHandle(open)
     }
@@ -387,6 +388,8 @@ impl Filesystem for Passthrough {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
+        let delay = self.controls.read_micros.load(Ordering::Relaxed);
+        std::thread::sleep(Duration::from_micros(delay));
         let read = || {
             let (file, mut bytes) = (self.file(open)?, vec![0; size as usize]);
             self.check(|faults| faults.before_read(&file, &(offset..offset + u64::from(size))))?;

@@ -86,7 +86,7 @@ impl Faults {
             return Err("gray faults need --nodes 3 or more, and no other --faults".to_owned());
         }
         let has = |kind: &&FaultKind| match kind {
-            kind if kind.is_gray() => !is_all,
+            kind if kind.is_gray() => !is_all && kind.is_supported_by(network),
             FaultKind::Upgrade => older,
             // It lowers the replication factor, which would weaken the other faults.
             FaultKind::Recover if !self.named.contains(kind) => false,
@@ -108,8 +108,12 @@ impl Faults {
                 | FaultKind::PartitionThree),
             ) => Err(format!("{kind} needs --nodes 3 or more")),
             Some(FaultKind::DiskSlow) => Err("disk-slow needs --nodes 2 or more".to_owned()),
-            Some(kind) if kind.is_gray() => Err(format!("{kind} cannot be combined with all")),
-            Some(FaultKind::Loss) => Err("loss needs --network namespaces".to_owned()),
+            Some(kind) if kind.is_gray() && is_all => {
+                Err(format!("{kind} cannot be combined with all"))
+            }
+            Some(kind) if !kind.is_supported_by(Network::Proxies) => {
+                Err(format!("{kind} needs --network namespaces"))
+            }
             Some(kind) => Err(format!("{kind} needs --network proxies")),
             None => Ok(self.kinds.iter().filter(has).copied().collect()),
         }
@@ -415,7 +419,7 @@ impl CampaignArgs {
         match kind {
             kind if self.auto_reshard && !kind.suits_auto_reshard() => false,
             FaultKind::Upgrade => self.older.is_some(),
-            FaultKind::Loss => namespaces::entered(),
+            kind if !kind.is_supported_by(Network::Proxies) => namespaces::entered(),
             kind => kind.crash_point().is_none(),
         }
     }

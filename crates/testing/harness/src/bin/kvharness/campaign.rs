@@ -96,7 +96,7 @@ impl Schedule {
         pairs.sort_by_key(|pair| (self.0[pair].as_secs(), totals[&pair.0]));
         let (workload, first) = pairs[0];
         let network = match first {
-            FaultKind::Loss => Network::Namespaces,
+            FaultKind::Loss | FaultKind::GrayLoss => Network::Namespaces,
             _ => Network::Proxies,
         };
         let of_run = pairs.iter().filter(|(of, kind)| {

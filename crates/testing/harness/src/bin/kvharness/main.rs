@@ -84,7 +84,9 @@ fn start(args: Args) -> Result<Verdict, Fatal> {
 fn enter_network(command: &Command) -> Result<(), Fatal> {
     let needs_it = match command {
         Command::Run(args) => args.network == NetworkArg::Namespaces,
-        Command::Campaign(args) => args.faults.kinds.contains(&FaultKind::Loss),
+        Command::Campaign(args) => {
+            args.faults.kinds.iter().any(|it| matches!(it, FaultKind::Loss | FaultKind::GrayLoss))
+        }
         _ => false,
     };
     if !needs_it || namespaces::entered() {
