@@ -240,6 +240,11 @@ impl Cluster {
         self.nodes[node].process.kill();
     }
 
+    /// Sends SIGTERM to a node and waits for it to exit.
+    pub(super) fn terminate(&mut self, node: usize) {
+        self.nodes[node].process.terminate();
+    }
+
     /// Cuts or restores all links between nodes. The cluster needs a delay, which may be zero.
     pub(super) fn set_partitioned(&self, is_cut: bool) {
         let proxies = self.nodes.iter().flat_map(|node| &node.addresses.proxy);

@@ -1,4 +1,4 @@
-//! `kvbench gray`: failed requests and latency while one link is cut or one disk is slow.
+//! `kvbench gray`: failed requests and latency while one link is cut or one node is bad.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_harness::links::Link;
 use quorate_loadgen::ValueGenerator;
 use quorate_proto::{etcdserverpb as etcd, v1};
+use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use tonic::transport::Channel;
 
@@ -21,14 +22,21 @@ use crate::trial::Servers;
 const DEADLINE: Duration = Duration::from_secs(2);
 const WARM_UP: Duration = Duration::from_secs(2);
 const SLOW_SYNC: Duration = Duration::from_millis(1_500);
-const KEYS: u32 = 100;
-const VALUE_BYTES: usize = 1024;
+const SLOW_READ: Duration = Duration::from_millis(100);
+const FREEZE: Duration = Duration::from_secs(3);
+const FREEZE_PERIOD: Duration = Duration::from_secs(11);
+const KEYS: usize = 100;
+/// The keys under slow reads, which are too many for the requests to warm the caches.
+const COLD_KEYS: usize = 20_000;
+/// The rate at which those are written first.
+const LOAD_RATE: f64 = 2_000.0;
+const VALUE_BYTES: usize = 2048;
 
 /// How long after the start of a fault failures begin to count.
 const FAILURES_FROM: Duration = Duration::from_secs(10);
 
 /// The same for latencies.
-const LATENCIES_FROM: Duration = Duration::from_secs(3);
+const LATENCIES_FROM: Duration = Duration::from_secs(5);
 
 const STORES: [(StoreKind, &str); 3] = [
     (StoreKind::Quorate, "native API"),
@@ -75,35 +83,57 @@ async fn measure(
     fault: GrayFault,
     (kind, store): (StoreKind, &'static str),
 ) -> Result<Row, Failure> {
-    let slow_disks = matches!(fault, GrayFault::LeaderDisk | GrayFault::FollowerDisk);
+    let slow_disks =
+        matches!(fault, GrayFault::LeaderDisk | GrayFault::FollowerDisk | GrayFault::Reads);
     let setup = ClusterSetup { namespaces: true, slow_disks, ..setup.clone() };
     let mut cluster = Cluster::start(kind, &setup).await?;
     if kind == StoreKind::Quorate {
         cluster.wait_balanced().await?;
     }
     let channels = connect(&cluster.endpoints(), CONNECTIONS).await?;
-    let send = |number: usize| request(kind, channels[number % channels.len()].clone(), number);
+    let node = |number: usize| channels[number % channels.len()].clone();
+    let keys = if fault == GrayFault::Reads { COLD_KEYS } else { KEYS };
+    // Puts and linearizable gets alternate.
+    let send = |number: usize| {
+        request(kind, node(number), rand::random_range(0..keys), number.is_multiple_of(2))
+    };
+    if fault == GrayFault::Reads {
+        let time = Duration::from_secs_f64(keys as f64 / LOAD_RATE);
+        offer(LOAD_RATE, time, |key| request(kind, node(key), key, true)).await?;
+    }
     let rate = f64::from(args.rate);
     let normal = offer(rate, WARM_UP + args.duration / 2, send).await?;
+    if fault == GrayFault::Reads {
+        empty_caches(&mut cluster, kind).await?;
+    }
 
     let leader = cluster.leader().await?;
-    inject(&mut cluster, fault, leader);
-    let mut samples = offer(rate, FAILURES_FROM + args.duration, send).await?;
+    let pid = cluster.process_ids().nth(leader).ok_or("the leader has no process")?;
+    inject(&mut cluster, fault, leader, pid)?;
+    let (failures_from, latencies_from) = match fault {
+        GrayFault::Freeze => (2 * FREEZE_PERIOD, 2 * FREEZE_PERIOD),
+        _ => (FAILURES_FROM, LATENCIES_FROM),
+    };
+    let mut samples = tokio::select! {
+        samples = offer(rate, failures_from + args.duration, send) => samples?,
+        Err(why) = freeze(pid), if fault == GrayFault::Freeze => return Err(why),
+    };
     cluster.check_alive()?;
-    if !cluster.faults().had_effect() {
-        return Err("the fault dropped no packet and delayed no sync".into());
+    let is_counted = !matches!(fault, GrayFault::Narrow | GrayFault::Freeze);
+    if is_counted && !cluster.faults().had_effect() {
+        return Err("the fault dropped no packet and delayed nothing".into());
     }
-    samples.retain(|it| fault != GrayFault::Loss || it.number % NODES != leader);
+    samples.retain(|it| it.number % NODES != leader || leaves_all_serving(fault));
     let last_failure = samples.iter().filter(|it| it.failed.is_some()).map(|it| it.due).max();
     Ok(Row {
         fault: name_of(&fault),
         store,
-        is_gated: kind != StoreKind::Etcd && fault != GrayFault::Loss,
-        requests: from(FAILURES_FROM, &samples).count(),
-        failed: failures("failed", from(FAILURES_FROM, &samples)),
+        is_gated: kind != StoreKind::Etcd,
+        requests: from(failures_from, &samples).count(),
+        failed: failures("failed", from(failures_from, &samples)),
         last_failure_seconds: last_failure.map(|it| it.as_secs_f64()),
         normal_p99_ms: millis(latency(from(WARM_UP, &normal)).p99),
-        p99_ms: millis(latency(from(LATENCIES_FROM, &samples)).p99),
+        p99_ms: millis(latency(from(latencies_from, &samples)).p99),
     })
 }
 
@@ -111,7 +141,34 @@ fn from(start: Duration, samples: &[Sample]) -> impl Iterator<Item = &Sample> {
     samples.iter().filter(move |it| it.due >= start)
 }
 
-fn inject(cluster: &mut Cluster, fault: GrayFault, leader: usize) {
+/// Whether the faulty node must serve too, since it can forward requests.
+fn leaves_all_serving(fault: GrayFault) -> bool {
+    use GrayFault::{FollowerDisk, LeaderDisk, Link, OneWay, Reads};
+    matches!(fault, Link | OneWay | LeaderDisk | FollowerDisk | Reads)
+}
+
+/// Restarts each node, as if it had more data than memory.
+async fn empty_caches(cluster: &mut Cluster, kind: StoreKind) -> Result<(), KvbenchError> {
+    for node in 0..NODES {
+        cluster.terminate(node);
+        cluster.restart(node)?;
+        cluster.wait_ready().await?;
+    }
+    if kind == StoreKind::Quorate { cluster.wait_balanced().await } else { Ok(()) }
+}
+
+/// Pauses a process periodically, until this future is dropped or a signal fails.
+async fn freeze(pid: u32) -> Result<(), Failure> {
+    let pid = Pid::from_raw(i32::try_from(pid)?).ok_or("the process id is 0")?;
+    loop {
+        kill_process(pid, Signal::STOP)?;
+        tokio::time::sleep(FREEZE).await;
+        kill_process(pid, Signal::CONT)?;
+        tokio::time::sleep(FREEZE_PERIOD.saturating_sub(FREEZE)).await;
+    }
+}
+
+fn inject(cluster: &mut Cluster, fault: GrayFault, leader: usize, pid: u32) -> Result<(), String> {
     let (faults, [follower, third]) = (cluster.faults(), [1, 2].map(|it| (leader + it) % NODES));
     let links = [(leader, follower), (follower, leader), (leader, third), (third, leader)];
     match fault {
@@ -120,14 +177,22 @@ fn inject(cluster: &mut Cluster, fault: GrayFault, leader: usize) {
         GrayFault::LeaderDisk => faults.delay_syncs(leader, SLOW_SYNC),
         GrayFault::FollowerDisk => faults.delay_syncs(follower, SLOW_SYNC),
         GrayFault::Loss => faults.set_links(&links, Link::Lossy { percent: 10 }),
+        GrayFault::Reads => {
+            faults.delay_syncs(leader, SLOW_READ);
+            faults.delay_reads(leader, SLOW_READ);
+        }
+        GrayFault::Mtu => faults.set_links(&links, Link::SmallPackets),
+        GrayFault::Narrow => faults.limit_bandwidth(leader, 500)?,
+        GrayFault::Cpu => faults.limit_cpu(pid, 2)?,
+        GrayFault::Freeze => {}
     }
+    Ok(())
 }
 
-/// Sends a put or a linearizable get, which alternate.
-async fn request(kind: StoreKind, node: Channel, number: usize) -> Result<(), Failed> {
-    let key = Bytes::from(format!("gray/{}", rand::random_range(0..KEYS)));
+async fn request(kind: StoreKind, node: Channel, key: usize, is_put: bool) -> Result<(), Failed> {
+    let key = Bytes::from(format!("gray/{key}"));
     let value = || Bytes::from(ValueGenerator::new(rand::random(), 0, VALUE_BYTES).next_value());
-    match (kind, number.is_multiple_of(2)) {
+    match (kind, is_put) {
         (StoreKind::Quorate, true) => {
             let put = v1::PutRequest { key, value: value(), ..Default::default() };
             v1::kv_client::KvClient::new(node).put(within(DEADLINE, put)).await?;
@@ -163,7 +228,7 @@ pub(super) fn table(rows: &[Row]) -> String {
         "Failed from 10 s",
         "Last failure, s",
         "Normal p99, ms",
-        "p99 from 3 s, ms",
+        "p99 from 5 s, ms",
         "Ratio",
     ];
     let cells = |it: &Row| {

@@ -89,6 +89,11 @@ impl ServerProcess {
         self.child.stop();
     }
 
+    /// Sends SIGTERM and waits for the process to exit.
+    pub(super) fn terminate(&mut self) {
+        self.child.terminate();
+    }
+
     /// Closes standard input, which makes `kvnode` exit, and waits up to [`EXIT_TIMEOUT`].
     fn request_exit(&mut self) {
         drop(self.child.stdin.take());

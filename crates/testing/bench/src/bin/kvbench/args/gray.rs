@@ -20,7 +20,9 @@ pub(crate) struct GrayArgs {
 
     /// Faults to measure
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    #[arg(default_value = "link,one-way,leader-disk,follower-disk,loss")]
+    #[arg(
+        default_value = "link,one-way,leader-disk,follower-disk,reads,loss,mtu,narrow,cpu,freeze"
+    )]
     pub(crate) only: Vec<GrayFault>,
 
     /// Number of shards for the native API. The leader is that of the first
@@ -33,7 +35,7 @@ pub(crate) struct GrayArgs {
     #[arg(value_parser = value_parser!(u32).range(6..=5_000))]
     pub(crate) rate: u32,
 
-    /// How long each fault lasts after its first 10 s; half as long is measured before it
+    /// How long each fault lasts once its failures count; half as long is measured before it
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     pub(crate) duration: Duration,
 }
@@ -49,9 +51,19 @@ pub(crate) enum GrayFault {
     LeaderDisk,
     /// Each sync of one follower takes 1.5 s longer
     FollowerDisk,
-    /// 10% of the packets between the leader and its peers are dropped; only requests through the
-    /// other nodes count
+    /// Each read and sync of the leader's disk takes 100 ms longer, and its caches are cold
+    Reads,
+    /// 10% of the packets between the leader and its peers are dropped. For this fault and the
+    /// following ones, only requests through the other nodes count
     Loss,
+    /// Those of these packets that exceed 1,400 bytes are dropped
+    Mtu,
+    /// The leader's network carries 0.5 Mbit/s
+    Narrow,
+    /// The leader gets 2% of a CPU
+    Cpu,
+    /// The leader is paused for 3 s in every 11; failures count from the third pause
+    Freeze,
 }
 
 impl GrayArgs {

@@ -1,4 +1,4 @@
-//! The harness's network namespaces and slow disks, which work with any server.
+//! The harness's network namespaces, slow disks and CPU limits, which work with any server.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate_harness::links::Link;
 use quorate_harness::namespaces::Namespaces;
 use quorate_harness::slow_disk::SlowDisk;
+use quorate_testkit::cgroups::{Cgroup, Limit};
 
 /// The means to inject faults into a cluster, whose nodes are named by index.
 #[derive(Debug, Default)]
@@ -16,6 +17,7 @@ pub(crate) struct Faults {
     disks: Vec<SlowDisk>,
     /// The node whose disk is slow, and its number of syncs before that.
     slowed: Option<(usize, u64)>,
+    starved: Option<Cgroup>,
 }
 
 fn id(node: usize) -> u64 {
@@ -65,9 +67,26 @@ impl Faults {
         self.slowed = Some((node, self.disks[node].syncs()));
     }
 
-    /// Whether a packet was dropped or a sync delayed.
+    pub(crate) fn delay_reads(&mut self, node: usize, delay: Duration) {
+        self.disks[node].set_read(delay);
+    }
+
+    pub(crate) fn limit_bandwidth(&mut self, node: usize, kilobits: u32) -> Result<(), String> {
+        let namespaces = self.namespaces.as_ref().expect("the cluster has namespaces");
+        namespaces.limit_bandwidth(id(node), kilobits)
+    }
+
+    /// Limits a process to this percentage of a CPU.
+    pub(crate) fn limit_cpu(&mut self, pid: u32, percent: u64) -> Result<(), String> {
+        let [quota, period] = [percent, 100].map(Duration::from_millis);
+        self.starved = Some(Cgroup::new(pid, Limit::Cpu { quota, period })?);
+        Ok(())
+    }
+
+    /// Whether a packet was dropped by a filter, a sync delayed, or a process throttled.
     pub(crate) fn had_effect(&self) -> bool {
         self.namespaces.as_ref().is_some_and(|it| it.met() > 0)
+            || self.starved.as_ref().is_some_and(|group| group.hits() > 0)
             || self.slowed.is_some_and(|(node, before)| self.disks[node].syncs() > before + 1)
     }
 }
