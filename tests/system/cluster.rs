@@ -16,4 +16,5 @@ mod many_nodes;
 pub(crate) mod membership;
 mod placement;
 mod resharding;
+mod slow_nodes;
 mod snapshots;

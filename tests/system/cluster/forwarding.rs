@@ -1,4 +1,4 @@
-//! Every kind of request through every node, while one link is cut, one disk is slow, or no new
+//! Every kind of request through every node, while one link is cut, one node is bad, or no new
 //! connection can be opened.
 
 mod caller;
@@ -8,6 +8,7 @@ mod native;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use quorate_harness::links::Link;
 use quorate_proto::v1::AddUser;
 use quorate_proto::v1::change_auth_request::Change;
 use quorate_tests::cluster::TIMEOUT;
@@ -37,11 +38,13 @@ enum Fault {
     SlowDisk {
         sync_ms: u64,
     },
+    /// The state of all links of a node, which then need not serve.
+    Links(Link),
 }
 
 struct Scenario {
     cluster: Cluster,
-    /// One for each node, in the order of their ids.
+    /// One for each node that must serve, in the order of their ids.
     callers: Vec<Caller>,
     /// The node with the fault. It led the etcd keyspace when that began.
     victim: u64,
@@ -99,9 +102,9 @@ impl Scenario {
                 let pairs =
                     cluster.ids().into_iter().flat_map(|a| (1..=nodes).map(move |b| (a, b)));
                 let pairs = Vec::from_iter(pairs.filter(|(from, to)| from != to));
-                until_async("the control lane and the three pools are open", TIMEOUT, || async {
+                until_async("both lanes and the three pools are open", TIMEOUT, || async {
                     let is_open =
-                        |(from, to): &(u64, u64)| cluster.links().connections(*from, *to) >= 4;
+                        |(from, to): &(u64, u64)| cluster.links().connections(*from, *to) >= 5;
                     pairs.iter().all(is_open).then_some(())
                 })
                 .await;
@@ -111,6 +114,12 @@ impl Scenario {
             Fault::CutInbound => cluster.cut_one_way(peer, victim),
             Fault::SlowDisk { sync_ms } => {
                 cluster.slow_disk(victim).set_sync(Duration::from_millis(sync_ms));
+            }
+            Fault::Links(link) => {
+                let peers = (1..=nodes).filter(|id| *id != victim);
+                let links = Vec::from_iter(peers.flat_map(|id| [(victim, id), (id, victim)]));
+                cluster.links().set_all(&links, link);
+                scenario.callers.remove(victim as usize - 1);
             }
         }
         scenario
@@ -167,7 +176,7 @@ async fn assert_no_request_fails(nodes: u64, fault: Fault) {
         .expect_err("it is cut short");
     let (mut failures, victim) = (scenario.load(OBSERVED).await, scenario.victim);
     // These change the meta group's state.
-    let caller = &scenario.callers[victim as usize - 1];
+    let caller = &scenario.callers[(victim as usize - 1) % scenario.callers.len()];
     failures.extend(native::watch(caller, "unwatched").await.err());
     for admin in &scenario.callers {
         failures.extend(native::new_user(admin, caller).await.err());
@@ -205,4 +214,10 @@ no_request_fails! {
     a_one_way_cut_fails_no_request_on_five_nodes: 5, Fault::CutOutbound;
     a_slow_disk_fails_no_request_on_three_nodes: 3, Fault::SlowDisk { sync_ms: 3_000 };
     a_slow_disk_fails_no_request_on_five_nodes: 5, Fault::SlowDisk { sync_ms: 1_500 };
+    a_wrong_mtu_fails_no_request_on_three_nodes: 3, Fault::Links(Link::SmallPackets);
+    a_slow_network_fails_no_request_on_five_nodes: 5, Fault::Links(Link::Slow {
+        delay: Duration::from_millis(400),
+        jitter: Duration::ZERO,
+        bytes_per_second: 4 << 20,
+    });
 }

@@ -14,18 +14,18 @@ use super::gossip::{all_see, are_alive};
 use super::membership::{kvctl, will_say};
 use crate::ops::metrics::total;
 
-const SHARDS: u32 = 5;
+pub(super) const SHARDS: u32 = 5;
 const SLOW_SYNC: Duration = Duration::from_millis(1_500);
-const EVICTIONS: &str = "quorate_leader_evictions_total";
-const MOVED: &str = "; leaders have moved to other nodes";
+pub(super) const EVICTIONS: &str = "quorate_leader_evictions_total";
+pub(super) const MOVED: &str = "; leaders have moved to other nodes";
 
-async fn with_proxies(options: ClusterOptions) -> Cluster {
+pub(super) async fn with_proxies(options: ClusterOptions) -> Cluster {
     let cluster = Cluster::start(ClusterOptions { network: Network::Proxies, ..options }).await;
     all_see(&cluster, "all alive", are_alive).await;
     cluster
 }
 
-async fn with_slow_disks() -> Cluster {
+pub(super) async fn with_slow_disks() -> Cluster {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, SHARDS, &[]));
     cluster.use_slow_disks().expect("FUSE");
     cluster.start_all().await;
@@ -33,7 +33,7 @@ async fn with_slow_disks() -> Cluster {
     cluster
 }
 
-async fn leaders_leave(cluster: &Cluster, nodes: &[u64]) {
+pub(super) async fn leaders_leave(cluster: &Cluster, nodes: &[u64]) {
     let started = Instant::now();
     until_async("other nodes lead every group", TIMEOUT, || async {
         let others = cluster.leaders().await.into_values().filter(|it| !nodes.contains(it));
@@ -43,7 +43,7 @@ async fn leaders_leave(cluster: &Cluster, nodes: &[u64]) {
     eprintln!("the leaders left {nodes:?} after {:?}", started.elapsed());
 }
 
-async fn leaders_are_preferred(cluster: &Cluster) {
+pub(super) async fn leaders_are_preferred(cluster: &Cluster) {
     for id in cluster.ids() {
         until_async("the preferred node leads", 2 * TIMEOUT, || async {
             let (leaders, preferred) = (cluster.leaders().await, cluster.preferred(id).await);
