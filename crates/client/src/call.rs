@@ -188,7 +188,13 @@ impl ClientInner {
                     self.observe_response(request, &*response);
                     return Ok((response, call.tried.pop()));
                 }
-                Err(error) => Box::pin(call.handle_failure(error)).await?,
+                Err(error) => {
+                    // A former leader that forwards too slowly sends no receipt with its successor.
+                    if call.options.route == Route::Leader && call.remaining() < RETRY_TIME_MIN {
+                        self.refresh_if_due();
+                    }
+                    Box::pin(call.handle_failure(error)).await?;
+                }
             }
         }
     }

@@ -99,6 +99,20 @@ async fn the_client_learns_the_leader_from_a_receipt() {
 }
 
 #[tokio::test]
+async fn the_client_asks_for_the_leader_after_a_write_has_timed_out() {
+    let fake = FakeCluster::start(3);
+    let client = client(&fake).await;
+    fake.state().maps_withheld = 1;
+    fake.script(1, [Step::Hang]);
+    client.put("k", "v").timeout(Duration::from_millis(700)).await.unwrap_err();
+    let started = Instant::now();
+    while fake.state().maps_withheld > 0 {
+        assert!(started.elapsed() < Duration::from_secs(10), "no map was requested");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+#[tokio::test]
 async fn the_client_learns_the_leader_with_the_map() {
     let fake = FakeCluster::start(3);
     fake.state().leader = 3;
