@@ -4,8 +4,8 @@
 //! others. Each write takes the next sequence number and reports the lowest one still outstanding,
 //! below which the shard can discard its cached responses. At most 1,024 numbers are outstanding.
 //!
-//! A session is retired after half of its TTL, or once a write ends with an unknown outcome,
-//! because that write's number must stay outstanding for a later retry.
+//! A session is retired after half of its TTL, when a node rejects it, or once a write ends with an
+//! unknown outcome, because that write's number must stay outstanding for a later retry.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

@@ -70,6 +70,23 @@ def test_connect_waits_for_a_node(node: Cluster, caplog: pytest.LogCaptureFixtur
         connecting.result().close()
 
 
+def test_a_client_outlasts_the_replacement_of_the_secret(node: Cluster) -> None:
+    node.kvctl("keyspace alter default --retention 10m")
+    with connect(node.endpoints) as db, db.lock("held", ttl=600) as lock:
+        watch = db.watch(key="count")
+        assert db.increment("count") == 1
+        node.kill(1)
+        node.shell("rm secret && kvnode secret --out secret")
+        node.start(1)
+        # A write on the broken connection could have an unknown outcome.
+        assert db.get("count", consistency="session") == b"1"
+        assert db.increment("count", guard=lock) == 2
+        assert [next(watch).value for _ in range(2)] == [b"1", b"2"]
+        for call in CALLS:
+            call(db)
+        assert not lock.lost
+
+
 def test_every_call_logs_in_again_after_a_key_rotation(node: Cluster) -> None:
     node.kvctl("user add app --role root")
     node.shell("echo a long password | kvctl user password app")

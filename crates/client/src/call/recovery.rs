@@ -48,7 +48,14 @@ impl Call<'_> {
             error = error.message,
             "attempt: failed"
         );
-        let wait = match self.next_action(&error) {
+        let action = self.next_action(&error);
+        // Later writes need another session even if this one is not retried.
+        if action == RetryAction::NewSession
+            && let Some(ticket) = &self.ticket
+        {
+            ticket.session().retire();
+        }
+        let wait = match action {
             _ if !self.inner.config.retries || self.throttled => {
                 return Err(self.give_up(error));
             }
@@ -107,12 +114,14 @@ impl Call<'_> {
             self.options.route = if self.shard.is_some() { Route::Leader } else { Route::Any };
             return RetryAction::TryAnotherNode;
         }
-        match error.reason().filter(|_| !self.keyspace.is_empty()) {
+        match error.reason() {
             // The client's map has the keyspace, so either that map or the node's is outdated.
-            Some(Reason::BadKeyspace) if self.table.keyspace(&self.keyspace).is_some() => {
+            Some(Reason::BadKeyspace)
+                if !self.keyspace.is_empty() && self.table.keyspace(&self.keyspace).is_some() =>
+            {
                 RetryAction::RefreshMap
             }
-            // The session belongs to a dropped keyspace of the same name.
+            // The session was signed with a former secret, or belongs to a dropped keyspace.
             Some(Reason::BadToken) if self.ticket.is_some() => RetryAction::NewSession,
             _ => retry::next(self.options.class, error),
         }

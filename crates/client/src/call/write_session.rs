@@ -166,7 +166,6 @@ impl Call<'_> {
             opened_by: None,
         };
         if let Some(ticket) = self.ticket.take() {
-            ticket.session().retire();
             rejected.opened_by = ticket.session().opened_by().cloned();
         }
         self.sessions_replaced += 1;

@@ -4,11 +4,15 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::WriteId;
 use quorate_client::api::{Failure, ReadLevel, Reason, SessionToken};
+use quorate_client::{Client, WriteId};
 use quorate_fake_cluster::{CLUSTER, FakeCluster, HISTORY, SeenWrite, Step, failure};
 
-use crate::client;
+use crate::{client, config};
+
+/// The reasons for which a node rejects a session for good.
+const REJECTIONS: [Reason; 4] =
+    [Reason::BadToken, Reason::SessionExpired, Reason::SessionForeign, Reason::SequencePast];
 
 fn ids(writes: &[SeenWrite]) -> Vec<(Bytes, u64)> {
     let id = |w: &SeenWrite| {
@@ -121,6 +125,37 @@ async fn a_rejected_session_is_replaced_by_one_of_another_node_at_the_time_of_th
         };
         assert_eq!((again.shard, time), (1, 77 << 16));
         assert_eq!(again.not_before.min(again.not_after), 0, "one of the two");
+    }
+}
+
+#[tokio::test]
+async fn a_session_is_replaced_whatever_the_cause_of_its_rejection() {
+    for reason in REJECTIONS {
+        for has_retries in [true, false] {
+            let fake = FakeCluster::start(1);
+            let config = if has_retries { config(&fake) } else { config(&fake).without_retries() };
+            let client = Client::connect(config).await.unwrap();
+            fake.script(1, [Step::Refuse(reason)]);
+            assert_eq!(client.put("k", "v").await.is_ok(), has_retries, "{reason:?}");
+            client.put("k", "v").await.unwrap();
+            let ids = ids(&fake.writes());
+            assert!(ids[1..].iter().all(|id| id.0 != ids[0].0), "{reason:?}: {ids:?}");
+            assert_eq!(fake.state().opened.len(), 2, "{reason:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_write_that_may_have_been_applied_never_moves_to_a_new_session() {
+    for reason in REJECTIONS {
+        let fake = FakeCluster::start(1);
+        let client = client(&fake).await;
+        fake.script(1, [Step::Refuse(Reason::OutcomeUnknown), Step::Refuse(reason)]);
+        let error = client.put("k", "v").await.unwrap_err();
+        assert!(error.is_unknown(), "{reason:?}: {error}");
+        client.put("next", "v").await.unwrap();
+        let ids = ids(&fake.writes());
+        assert!(ids.len() == 3 && ids[0] == ids[1] && ids[2].0 != ids[0].0, "{reason:?}: {ids:?}");
     }
 }
 

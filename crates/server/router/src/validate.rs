@@ -202,7 +202,7 @@ pub(crate) fn check_session_id(
     };
     let message = match id.len() {
         length if length == expected => {
-            format!("{field} was not issued by this cluster's OpenSession")
+            format!("{field} was not issued by this cluster's OpenSession, or predates its secret")
         }
         length => format!(
             "{field} is {length} bytes long; a session id has {expected}, as issued by OpenSession"

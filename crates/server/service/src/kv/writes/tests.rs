@@ -171,7 +171,7 @@ fn sessions_are_checked() {
     let message = "session.id is 5 bytes long; a session id has 56, as issued by OpenSession";
     refused(with(short), Reason::BadToken, "session.id", NONE, message);
     let forged = WriteSession { id: Bytes::from_static(&[1; 56]), ..session(1, 0) };
-    let message = "session.id was not issued by this cluster's OpenSession";
+    let message = "session.id was not issued by this cluster's OpenSession, or predates its secret";
     refused(with(forged), Reason::BadToken, "session.id", NONE, message);
 }
 
