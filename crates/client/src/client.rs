@@ -101,7 +101,9 @@ impl Client {
 
     /// Resolves a write whose outcome is unknown: either returns its stored response, or guarantees
     /// that it will never be applied. This call is idempotent. For an append, pass an empty key.
-    /// For a transaction, pass its [anchor key](crate::txn::Txn::anchor).
+    /// For a batch, pass the first key that it writes, and for a transaction its
+    /// [anchor key](crate::txn::Txn::anchor). With a key of another shard, even an applied write is
+    /// reported as barred.
     ///
     /// # Errors
     /// [`Error::Unknown`] if no node responds in time or the session has expired; the outcome then
