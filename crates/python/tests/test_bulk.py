@@ -1,5 +1,8 @@
 """Bulk writes, keyspaces and local copies. These use the package's own fixtures."""
 
+from collections.abc import Iterator
+from typing import Any
+
 import pytest
 from cluster import PATIENCE, Cluster, until
 
@@ -33,6 +36,31 @@ def test_a_failure_says_whether_part_was_written(quorate_db: Client) -> None:
     with pytest.raises(quorate.OutcomeUnknown, match="at least 1 keys"):
         quorate_db.put_many(items)
     assert list(quorate_db.keys()) == [b"small"]
+
+
+def test_a_bad_item_does_not_hide_the_parts_before_it(quorate_db: Client) -> None:
+    rows: list[Any] = [(f"row/{n:04}", "") for n in range(1_500)] + [("row/bad", None)]
+    with pytest.raises(TypeError):
+        quorate_db.put_many(rows[-10:])
+    assert quorate_db.count() == 0
+    with pytest.raises(quorate.OutcomeUnknown, match="at least 1000 keys: TypeError") as raised:
+        quorate_db.put_many(rows)
+    assert raised.value.reason == "PARTIAL_WRITE" and isinstance(raised.value.__cause__, TypeError)
+    assert quorate_db.count() == 1_000
+
+
+@pytest.mark.parametrize(
+    ("cause", "expected"), [(OSError, quorate.OutcomeUnknown), (SystemExit, SystemExit)]
+)
+def test_a_failing_iterator_does_not_hide_the_parts_before_it(
+    quorate_db: Client, cause: type[BaseException], expected: type[BaseException]
+) -> None:
+    def rows() -> Iterator[tuple[str, str]]:
+        yield from ((f"row/{n:04}", "") for n in range(1_500))
+        raise cause()
+
+    with pytest.raises(expected, match="at least 1000 keys"):
+        quorate_db.put_many(rows())
 
 
 def test_keyspaces_are_created_and_dropped(quorate_db: Client) -> None:

@@ -55,8 +55,18 @@ class Series:
         return self
 
     def __exit__(self, kind: object, cause: BaseException | None, traceback: object) -> None:
-        # Resolving the last transaction would say nothing about the series.
-        if isinstance(cause, OutcomeUnknown) or (isinstance(cause, Error) and self._applied):
-            error = OutcomeUnknown(f"stopped after at least {self._applied} keys: {cause}")
+        if cause is None or not (self._applied or isinstance(cause, OutcomeUnknown)):
+            return
+        progress = f"stopped after at least {self._applied} keys"
+        if not isinstance(cause, Exception):
+            # A cancellation or Ctrl-C must keep its type.
+            cause.add_note(progress)
+            return
+        # It has no ticket, because resolving the last transaction says nothing about the series.
+        if isinstance(cause, Error):
+            error = OutcomeUnknown(f"{progress}: {cause}")
             error.reason, error.request_id = cause.reason, cause.request_id
-            raise error from cause
+        else:
+            error = OutcomeUnknown(f"{progress}: {type(cause).__name__}: {cause}")
+            error.reason = "PARTIAL_WRITE"
+        raise error from cause

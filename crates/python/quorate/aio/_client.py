@@ -274,8 +274,8 @@ class Client:
     ) -> None:
         """Writes any number of keys, in transactions of up to 1,000 keys or 512 KiB.
 
-        The timeout applies to each transaction. A failure after the first raises OutcomeUnknown,
-        and the call can then be repeated.
+        The timeout applies to each transaction. Any failure after the first, even a bad item or an
+        exception from `items`, raises OutcomeUnknown from that cause. The call can be repeated.
         """
         with self._series(guard, ack, timeout) as series:
             for part in parts(items.items() if isinstance(items, Mapping) else items):
