@@ -1,7 +1,6 @@
 //! A copy of a range, which the client's thread keeps current.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use quorate_client::api::{Reason, TxnRange, WatchEvent};
 use quorate_client::{Client, Error, Watcher};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 
 use crate::arguments::{Data, Seconds, within};
 use crate::call::{Call, Effect};
@@ -19,6 +19,12 @@ use crate::runtime::{Owned, Runtime};
 
 /// How long the watch may be interrupted before the copy counts as stale.
 const OUTAGE_MAX: Duration = Duration::from_secs(5);
+
+/// How often the watch confirms that the copy is current. Each costs an idle shard a log entry.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long the watch may stand still. Heartbeats continue while one shard holds it up.
+const STALL_MAX: Duration = PROGRESS_INTERVAL.saturating_add(OUTAGE_MAX);
 
 /// The pause before the range is read again.
 const RELOAD_DELAY: Duration = Duration::from_millis(200);
@@ -69,7 +75,8 @@ async fn load(
     let rows = scan.at(cut.time).history_mark(cut.history_mark).collect().await?;
     let rows: Rows = rows.iter().map(|row| (owned(&row.key), owned(&row.value))).collect();
     let watch = client.watch().start(start).end(end).after(cut.time).history_mark(cut.history_mark);
-    let watcher = watch.ordered().give_up_after(OUTAGE_MAX).await?;
+    let watcher =
+        watch.ordered().progress_interval(PROGRESS_INTERVAL).give_up_after(OUTAGE_MAX).await?;
     state.send_modify(|state| {
         state.version += u64::from(state.rows != rows);
         (state.rows, state.is_stale) = (rows, false);
@@ -85,15 +92,14 @@ async fn keep_current(
 ) {
     let mut loaded = Ok(first);
     loop {
-        let Err(error) = async { follow(loaded?, &state).await }.await;
-        let is_final = !matches!(error, Error::NotApplied(_))
-            && (error.is_cluster_replaced()
-                || !matches!(error.reason(), Some(Reason::Compacted | Reason::TokenForeign)));
+        let followed = async { follow(loaded?, &state).await }.await;
+        let end = followed.err().filter(is_final).map(Fault::from);
+        let has_ended = end.is_some();
         state.send_modify(|state| {
             state.is_stale = true;
-            state.end = state.end.take().or_else(|| is_final.then(|| error.into()));
+            state.end = state.end.take().or(end);
         });
-        if is_final {
+        if has_ended {
             return;
         }
         tokio::time::sleep(RELOAD_DELAY).await;
@@ -101,11 +107,26 @@ async fn keep_current(
     }
 }
 
-async fn follow(mut watcher: Watcher, state: &watch::Sender<State>) -> Result<Infallible, Error> {
+/// Returns whether reading the range again would not help.
+fn is_final(error: &Error) -> bool {
+    !matches!(error, Error::NotApplied(_))
+        && (error.is_cluster_replaced()
+            || !matches!(error.reason(), Some(Reason::Compacted | Reason::TokenForeign)))
+}
+
+/// Applies changes until the watch fails or stands still.
+async fn follow(mut watcher: Watcher, state: &watch::Sender<State>) -> Result<(), Error> {
     let mut pending: Vec<WatchEvent> = Vec::new();
+    let (mut progress, mut advanced) = (watcher.progress(), Instant::now());
     loop {
+        let Ok(batch) = timeout_at(advanced + STALL_MAX, watcher.next_batch()).await else {
+            return Ok(());
+        };
         // Only a watch with `until` has an end.
-        let batch = watcher.next_batch().await?.unwrap_or_default();
+        let batch = batch?.unwrap_or_default();
+        if batch.progress > progress || !batch.events.is_empty() {
+            (progress, advanced) = (batch.progress, Instant::now());
+        }
         pending.extend(batch.events);
         // A large transaction spans batches, and is complete once the progress covers it.
         let is_complete = |it: &WatchEvent| it.row.iter().all(|row| row.log_time <= batch.progress);

@@ -1,10 +1,12 @@
 """Bulk writes, keyspaces and local copies. These use the package's own fixtures."""
 
+import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE, Cluster, until
+from cluster import PATIENCE, Cluster, running, until
 
 import quorate
 from quorate import Client, txn
@@ -106,3 +108,21 @@ def test_a_local_copy_outlasts_an_outage(node: Cluster) -> None:
         node.start(1)
         db.commit(then=[txn.delete("old"), txn.put("new", "")])
         until(lambda: list(copy) == [b"new"] and not copy.stale)
+
+
+def test_a_local_copy_is_stale_while_one_shard_is_down(tmp_path: Path) -> None:
+    with running(tmp_path) as cluster:
+        cluster.kvctl("keyspace create flags --shards 6 --replicas 1")
+        with quorate.connect(cluster.endpoints[:2], keyspace="flags", timeout=PATIENCE) as db:
+            copy = db.local_copy("")
+            # Longer than a copy may go unconfirmed: the lack of writes alone is no outage.
+            end = time.monotonic() + 9
+            while time.monotonic() < end:
+                assert not copy.wait_changed(0, 0.05) and not copy.stale
+            cluster.kill(3)
+            killed = time.monotonic()
+            until(lambda: copy.stale)
+            assert time.monotonic() - killed < 20
+            cluster.start(3)
+            db.put("new", "")
+            until(lambda: list(copy) == [b"new"] and not copy.stale)

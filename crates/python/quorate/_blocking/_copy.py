@@ -48,7 +48,7 @@ class LocalCopy:
 
     @property
     def stale(self) -> bool:
-        """Whether its watch has ended, or has been interrupted for about 5 seconds."""
+        """Whether it has ended, or some shard has not confirmed its content for about 7 seconds."""
         return self._native.is_stale()
 
     @property
