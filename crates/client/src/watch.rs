@@ -130,7 +130,8 @@ impl Watch<'_> {
     }
 
     /// Fails an interrupted watch that cannot be resumed within this time. By default, it keeps
-    /// trying.
+    /// trying. A node takes about 35 s to interrupt a watch that lacks only some of its shards; to
+    /// notice that sooner, set a [`progress_interval`](Self::progress_interval).
     pub fn give_up_after(mut self, outage: Duration) -> Self {
         self.outage_max = outage;
         self

@@ -19,6 +19,9 @@ use crate::stream_pool::StreamSlot;
 /// How long a stream may be silent.
 const SILENCE_MAX: Duration = WATCH_HEARTBEAT.saturating_add(Duration::from_secs(5));
 
+/// How long a stream can last without some of its shards: the node's 30 s, and the time to notice.
+const DEGRADED_MAX: Duration = Duration::from_secs(60);
+
 /// How often a watch checks that its node has not become a standby, which no response shows.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -68,10 +71,8 @@ impl Follower {
         }
         let response = match receive(&mut self.stream).await {
             Ok(response) => {
-                // A node confirms a watch and sends heartbeats for a while before it finds the
-                // shards unavailable. Neither ends an outage.
                 let has_news = !response.events.is_empty() || response.progress > self.progress;
-                if has_news || self.opened.elapsed() > SILENCE_MAX {
+                if has_news || proves_recovery(&self.request, self.opened.elapsed()) {
                     (self.call.backoff, self.call.deadline) = (Backoff::default(), None);
                     self.call.outage.record_success();
                 }
@@ -118,6 +119,13 @@ impl Follower {
         self.call.inner.tokens.observe_time(times.max().unwrap_or(0));
         WatchResponse { progress: self.progress, ..response }
     }
+}
+
+/// Returns whether a stream of this age ends an outage even without news. A node confirms a watch
+/// and sends heartbeats for a while before it gives up on unavailable shards, and a single one
+/// stalls an ordered watch.
+fn proves_recovery(request: &WatchRequest, age: Duration) -> bool {
+    age > if request.ordered { DEGRADED_MAX } else { SILENCE_MAX }
 }
 
 /// Opens a stream on the first node that confirms it.
@@ -171,5 +179,20 @@ fn shard(request: &WatchRequest, table: &RoutingTable) -> Option<usize> {
         table.shard_of_range(keyspace, prefix, &after_prefix(prefix))
     } else {
         table.shard_of_range(keyspace, start, end)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeats_do_not_end_the_outage_of_a_stalled_ordered_watch() {
+        let ordered = WatchRequest { ordered: true, ..WatchRequest::default() };
+        // The age at which a node ends a stream that lacks one shard.
+        let age = Duration::from_secs(35);
+        assert!(!proves_recovery(&ordered, age));
+        assert!(proves_recovery(&ordered, 2 * age));
+        assert!(proves_recovery(&WatchRequest::default(), age));
     }
 }
