@@ -3,6 +3,7 @@
 import itertools
 import os
 import sys
+from contextlib import closing
 from typing import Any
 
 from ._native import Call, Port
@@ -59,3 +60,11 @@ def wait(call: Call[object]) -> None:
     if dispatcher is None or dispatcher.pid != os.getpid():
         dispatcher = hub.quorate_dispatcher = Dispatcher(hub)
     dispatcher.wait(call, gevent.hub.Waiter(hub))
+
+
+def wait_in_background(port: Port) -> None:
+    """Yields until the port is readable. Like a daemon thread, it keeps no program running."""
+    hub = sys.modules["gevent"].get_hub()
+    with closing(hub.loop.io(port.fileno(), 1)) as watcher:
+        watcher.ref = False
+        hub.wait(watcher)

@@ -1,7 +1,6 @@
 """Passes the native log to `logging`, also while the program makes no call."""
 
 import atexit
-import importlib
 import logging
 import os
 import selectors
@@ -31,7 +30,7 @@ class Relay:
 
     def wait(self) -> None:
         if _gevent.is_patched("threading"):
-            importlib.import_module("gevent.socket").wait_read(self.port.fileno())
+            _gevent.wait_in_background(self.port)
             return
         with selectors.PollSelector() as selector:
             selector.register(self.port.fileno(), selectors.EVENT_READ)

@@ -133,6 +133,25 @@ def test_greenlets_take_a_lock_in_turn(cluster: Cluster) -> None:
     assert run(cluster, script, "import gevent.monkey; gevent.monkey.patch_all()") == (0, "")
 
 
+def test_gevent_runs_out_of_work_and_still_gets_the_log(cluster: Cluster) -> None:
+    script = """
+        import contextlib, logging
+
+        gevent.spawn(db.increment, "greenlet-jobs")
+        assert gevent.wait(timeout=10) and db.get("greenlet-jobs") == b"1"
+        db.close()
+        assert gevent.wait(timeout=10)
+
+        logged = threading.Event()
+        logging.getLogger("quorate").addFilter(lambda _: logged.set())
+        with gevent.socket.socket() as closed, contextlib.suppress(quorate.Unavailable):
+            closed.bind(("127.0.0.1", 0))
+            quorate.connect(f"127.0.0.1:{closed.getsockname()[1]}", timeout=0.3)
+        assert logged.wait(10)
+    """
+    assert run(cluster, script, "import gevent.monkey; gevent.monkey.patch_all()") == (0, "")
+
+
 def test_a_cancelled_block_releases_its_lock_before_the_exit(cluster: Cluster, db: Client) -> None:
     script = """
         async def lead(db, leading):
