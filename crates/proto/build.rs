@@ -52,6 +52,10 @@ const ADDED_PEER_METHODS: [&str; 3] =
 /// The same for etcd's services.
 const ADDED_ETCD_METHODS: [&str; 2] = ["AuthEnableRequest", "AuthDisableRequest"];
 
+/// The body of a method that an existing implementation of its trait lacks.
+const DEFAULT_BODY: &str =
+    r#" { let _ = request; Err(tonic::Status::unimplemented("not implemented")) }"#;
+
 const CODEC: &str = "crate::codec::StreamCodec";
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -85,6 +89,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     fix_etcd_paths(&out.join("quorate.raft.v1.rs"))?;
     add_default_bodies(&out.join("quorate.raft.v1.rs"), &ADDED_PEER_METHODS)?;
     add_default_bodies(&out.join("etcdserverpb.rs"), &ADDED_ETCD_METHODS)?;
+    add_default_stream(&out.join("etcdserverpb.rs"), "RangeStream")?;
     add_default_bodies(&out.join("quorate.v1.rs"), &ADDED_METHODS)
 }
 
@@ -115,14 +120,28 @@ fn fix_etcd_paths(generated: &Path) -> Result<(), Box<dyn Error>> {
 /// Gives the methods that take `requests` a default body, so that existing implementations of their
 /// traits still compile. tonic's `generate_default_stubs` would remove the released stream types.
 fn add_default_bodies(generated: &Path, requests: &[&str]) -> Result<(), Box<dyn Error>> {
-    let body = r#" { let _ = request; Err(tonic::Status::unimplemented("not implemented")) }"#;
     let mut code = fs::read_to_string(generated)?;
     for request in requests {
         // The trait's declaration is the first item with this parameter.
         let start = code.find(&format!("request: tonic::Request<super::{request}>"));
         let end = start.and_then(|start| Some(start + code[start..].find(';')?));
         let end = end.ok_or_else(|| format!("no generated method takes {request}"))?;
-        code.replace_range(end..=end, body);
+        code.replace_range(end..=end, DEFAULT_BODY);
     }
     Ok(fs::write(generated, code)?)
+}
+
+/// Like [`add_default_bodies`], for a method with a stream of responses. That stream is boxed,
+/// because an associated type cannot have a default.
+fn add_default_stream(generated: &Path, method: &str) -> Result<(), Box<dyn Error>> {
+    let code = fs::read_to_string(generated)?;
+    let missing = || format!("{method} is not a generated method with a stream");
+    let declaration = format!("/// Server streaming response type for the {method} method.");
+    let (before, rest) = code.split_once(&declaration).ok_or_else(missing)?;
+    let (_type, rest) = rest.split_once("'static;").ok_or_else(missing)?;
+    let (signature, after) = rest.split_once(">;").ok_or_else(missing)?;
+    let stream = format!("tonic::codegen::BoxStream<super::{method}Response>");
+    let signature = signature.replace(&format!("Self::{method}Stream"), &stream);
+    let after = after.replace(&format!("T::{method}Stream"), &stream);
+    Ok(fs::write(generated, format!("{before}{signature}>{DEFAULT_BODY}{after}"))?)
 }

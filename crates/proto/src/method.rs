@@ -230,6 +230,8 @@ macro_rules! etcd_methods {
         $callback! {
             $($leading)?
             EtcdRange (KeyRead, Read, Keys) "etcdserverpb.KV/Range" (RangeRequest -> RangeResponse);
+            EtcdRangeStream (KeyRead, Read, Keys) "etcdserverpb.KV/RangeStream"
+                (RangeStreamRequest -> RangeStreamResponse);
             EtcdPut (KeyWrite, Write, Keys) "etcdserverpb.KV/Put" (PutRequest -> PutResponse);
             EtcdDeleteRange (KeyWrite, Write, Keys) "etcdserverpb.KV/DeleteRange"
                 (DeleteRangeRequest -> DeleteRangeResponse);

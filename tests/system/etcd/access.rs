@@ -58,6 +58,7 @@ async fn users_are_checked_limited_and_audited() {
     kv.put(put("a/1", "hunter2")).await.unwrap();
     assert_fails(kv.put(put("b/1", "")).await, Code::PermissionDenied, DENIED);
     let beyond = RangeRequest { range_end: bytes("c"), ..get("a/") };
+    assert_fails(kv.range_stream(beyond.clone()).await, Code::PermissionDenied, DENIED);
     assert_fails(kv.range(beyond).await, Code::PermissionDenied, DENIED);
     let only = |request| vec![RequestOp { request: Some(request) }];
     let inner = TxnRequest { failure: only(Request::RequestRange(get("b"))), ..Default::default() };
@@ -111,6 +112,8 @@ async fn users_are_checked_limited_and_audited() {
     let lines: Vec<Value> = lines.map(brief).collect();
     assert!(lines.contains(&json!(["ada", "EtcdPut", ["a/1"], "OK"])), "{text}");
     assert!(lines.contains(&json!(["ada", "EtcdPut", ["b/1"], "PERMISSION_DENIED"])), "{text}");
+    let is_refused_stream = |it: &Value| it[1] == "EtcdRangeStream" && it[3] == "PERMISSION_DENIED";
+    assert!(lines.iter().any(is_refused_stream), "{text}");
     assert!(!text.contains("hunter2") && !text.contains("horse"));
 
     // The stream has no watcher left whose check would end it.

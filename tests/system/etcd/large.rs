@@ -6,10 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
+use quorate_proto::etcdserverpb::range_request::SortOrder;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, TxnRequest,
-    WatchCreateRequest,
+    CompactionRequest, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, RangeResponse,
+    TxnRequest, WatchCreateRequest,
 };
 use quorate_tests::Cluster;
 use quorate_tests::cluster::TIMEOUT;
@@ -17,11 +18,14 @@ use quorate_tests::http::send;
 use serde_json::Value;
 use tokio::task::block_in_place;
 use tokio::time::interval;
+use tonic::Code;
 use tonic::transport::Channel;
 
 use super::gateway::http;
 use super::scale::peak_mib;
-use super::{KEYSPACE, Watch, bytes, connect, get, prepare, put, revision, start_prepared};
+use super::{
+    KEYSPACE, Watch, assert_fails, bytes, connect, get, prepare, put, revision, start_prepared,
+};
 use crate::cluster::membership::kvctl;
 use crate::ops::metrics::wait_for;
 
@@ -141,6 +145,67 @@ async fn a_long_list_of_small_values_arrives_whole_also_as_json() {
     let kvs = page["kvs"].as_array().expect("keys");
     assert_eq!((code, kvs.len(), page["count"].as_str()), (200, 3_000, Some("3000")));
     assert_eq!(kvs[0]["value"], "A".repeat(400));
+}
+
+/// Returns what the chunks of a RangeStream add up to, and their number. `meanwhile` runs after the
+/// stream has begun.
+async fn streamed(
+    mut kv: KvClient<Channel>,
+    request: RangeRequest,
+    meanwhile: impl Future,
+) -> (RangeResponse, usize) {
+    let mut stream = kv.range_stream(request).await.expect("a stream").into_inner();
+    meanwhile.await;
+    let (mut kvs, mut summary, mut chunks) = (Vec::new(), RangeResponse::default(), 0);
+    while let Some(chunk) = stream.message().await.expect("a chunk") {
+        assert_eq!(summary, RangeResponse::default(), "only the last chunk has more than keys");
+        summary = chunk.range_response.expect("a range");
+        kvs.append(&mut summary.kvs);
+        chunks += 1;
+    }
+    (RangeResponse { kvs, ..summary }, chunks)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn the_chunks_of_a_range_stream_add_up_to_the_range() {
+    let cluster = start_small(4).await;
+    let mut kv = client(&cluster, outsider(&cluster).await);
+    // The values of the first 90 keys are large, and exceed the buffers together.
+    Keys { count: 6_000, value_bytes: 300 }.fill(&cluster).await;
+    let old = revision(kv.range(get("any")).await.unwrap().into_inner().header);
+    Keys { count: 90, value_bytes: 100_000 }.fill(&cluster).await;
+    for (request, is_divided) in [
+        (prefix(), true),
+        (RangeRequest { limit: 5_000, ..prefix() }, true),
+        (RangeRequest { revision: old, ..prefix() }, true),
+        (RangeRequest { keys_only: true, limit: 10, ..prefix() }, false),
+        (RangeRequest { count_only: true, ..prefix() }, false),
+        (get("s/000001"), false),
+        (get("absent"), false),
+    ] {
+        let whole = kv.range(patient(request.clone())).await.unwrap().into_inner();
+        let (merged, chunks) = streamed(kv.clone(), request.clone(), async {}).await;
+        assert!(merged == whole && (chunks > 1) == is_divided, "{chunks} chunks for {request:?}");
+    }
+
+    let whole = kv.range(patient(prefix())).await.unwrap().into_inner();
+    let overwrite = async {
+        let written = client(&cluster, 1).put(put("s/005999", "new")).await.unwrap();
+        let revision = revision(written.into_inner().header);
+        client(&cluster, 1).compact(CompactionRequest { revision, physical: true }).await.unwrap();
+    };
+    assert!(streamed(kv.clone(), prefix(), overwrite).await.0 == whole);
+
+    let descending = RangeRequest { sort_order: SortOrder::Descend.into(), ..prefix() };
+    for (request, code, words) in [
+        (descending, Code::Unimplemented, "custom sort orders"),
+        (RangeRequest { min_mod_revision: 1, ..prefix() }, Code::Unimplemented, "revision filters"),
+        (RangeRequest { revision: old, ..prefix() }, Code::OutOfRange, "has been compacted"),
+        (get(""), Code::InvalidArgument, "key is not provided"),
+    ] {
+        assert_fails(kv.range_stream(request).await, code, words);
+    }
 }
 
 /// Sends a JSON request, runs `meanwhile`, and reads the response more slowly than a hold lasts

@@ -190,7 +190,7 @@ pub fn of(method: Method, input: &Input) -> Vec<Probe> {
             | SplitShard | MergeShards | CancelMove | Resize | RecoverShards
             | EtcdAuthenticate => Other ();
 
-        EtcdRange => Reads range;
+        EtcdRange | EtcdRangeStream => Reads range;
         EtcdPut => Adds etcd_put;
         EtcdDeleteRange => Removes delete_range;
         EtcdTxn => Adds etcd::TxnRequest::from(RequestPut(etcd_put)),

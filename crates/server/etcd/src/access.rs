@@ -14,15 +14,26 @@ use quorate_proto::v1::{Grant, ReadLevel, Right};
 use quorate_router::outcome::OutcomeScope;
 use quorate_service::middleware::RequestInfo;
 
+use crate::range_stream::RangeStreamRequest;
+
 /// The request message of a method.
 pub(crate) trait MethodRequest: Message + Default + 'static {
     const METHOD: Method;
     type Response: Message + Default + 'static;
 }
 
+macro_rules! request_type {
+    (RangeStreamRequest) => {
+        RangeStreamRequest
+    };
+    ($request:ident) => {
+        wire::$request
+    };
+}
+
 macro_rules! method_requests {
     ($($method:ident $_rule:tt $_path:literal ($request:ident -> $response:ident);)+) => {$(
-        impl MethodRequest for wire::$request {
+        impl MethodRequest for request_type!($request) {
             const METHOD: Method = Method::$method;
             type Response = wire::$response;
         }
@@ -95,6 +106,16 @@ impl Access for wire::RangeRequest {
 
     fn level(&self) -> Option<ReadLevel> {
         Some(if self.serializable { ReadLevel::Stale } else { ReadLevel::Linearizable })
+    }
+}
+
+impl Access for RangeStreamRequest {
+    fn require(&self, needs: &mut Needs<'_>) {
+        self.0.require(needs);
+    }
+
+    fn level(&self) -> Option<ReadLevel> {
+        self.0.level()
     }
 }
 

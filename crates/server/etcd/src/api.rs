@@ -9,7 +9,7 @@ use futures::{StreamExt, TryStreamExt};
 use quorate_proto::etcdserverpb::AlarmType;
 use quorate_proto::method::Method;
 use quorate_proto::v1::Failure;
-use quorate_router::context::RequestContext;
+use quorate_router::context::{RequestContext, given_timeout};
 use quorate_service::auth::AuthService;
 use quorate_service::direct::encode;
 use quorate_service::middleware::{Middleware, RequestOrigin, RequestTracker, ResponseSize};
@@ -76,7 +76,7 @@ impl EtcdApi {
         alarms::raised(&node_ctx, &self.keyspace.name).iter().map(|it| it.kind).collect()
     }
 
-    /// Serves a unary request.
+    /// Serves a unary request, or RangeStream, whose frames are whole messages.
     pub fn unary<'a>(
         &'a self,
         method: Method,
@@ -85,6 +85,10 @@ impl EtcdApi {
     ) -> Pending<'a> {
         match method {
             Method::EtcdRange => self.serve(origin, message, kv::range),
+            Method::EtcdRangeStream => {
+                let timeout = given_timeout(origin.metadata);
+                self.serve(origin, message, move |call, it| kv::range_stream(call, it, timeout))
+            }
             Method::EtcdPut => self.serve(origin, message, kv::put),
             Method::EtcdDeleteRange => self.serve(origin, message, kv::delete_range),
             Method::EtcdTxn => self.serve(origin, message, kv::txn),

@@ -146,7 +146,7 @@ fn labels(method: Method) -> [Label; 3] {
     let path = AccessRule::of(method).path.trim_start_matches('/');
     let (service, name) = path.split_once('/').unwrap_or_default();
     let kind = match method {
-        Method::EtcdSnapshot | Method::EtcdObserve => "server_stream",
+        Method::EtcdRangeStream | Method::EtcdSnapshot | Method::EtcdObserve => "server_stream",
         _ if is_streaming(method) => "bidi_stream",
         _ => "unary",
     };

@@ -10,6 +10,7 @@ use prost::Message;
 use quorate_admission::Budget;
 use quorate_proto::etcd::{EtcdError, REQUEST_BYTES_MAX};
 use quorate_proto::etcdserverpb::{ResponseHeader, TxnResponse};
+use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdCommand, EtcdState, ReadEtcdRequest, ReadEtcdResponse};
@@ -46,9 +47,9 @@ pub enum Reply<M> {
     /// A large one, which is read as it is sent. Its frames have waited for the response budget,
     /// and must not be refused.
     InFrames {
-        /// The length of the message.
+        /// The length of the message, or of all chunks of a RangeStream.
         len: usize,
-        /// The message with its gRPC prefix. It is incomplete after an error.
+        /// The message with its gRPC prefix, or those chunks. It is incomplete after an error.
         frames: Messages,
     },
 }
@@ -221,6 +222,18 @@ pub(crate) struct Call<'k> {
 }
 
 impl Call<'_> {
+    /// Starts a step of a request whose work grows with its range. The step may take the longest
+    /// timeout, and the request ends only with the `timeout` that its client gave, if any.
+    pub fn long_step(&self, timeout: Option<Duration>) -> Self {
+        let started = Instant::now();
+        // The request's own deadline is capped, and leaves a margin for the response.
+        let beyond_cap = timeout.map(|it| it.saturating_sub(TIMEOUT_MAX));
+        let end = beyond_cap.and_then(|it| self.context.deadline.checked_add(it));
+        let deadline = end.into_iter().fold(started + TIMEOUT_MAX, Instant::min);
+        let context = RequestContext { started, deadline, ..self.context.clone() };
+        Self { keyspace: self.keyspace, id: self.id, node_ctx: self.node_ctx.clone(), context }
+    }
+
     /// Reads the shard. As in etcd, a serializable read normally includes what this listener has
     /// already acknowledged.
     pub async fn read(

@@ -1,12 +1,15 @@
 //! The KV service. Every request but Compact runs as a transaction.
 
+use std::time::Duration;
+
 use futures::{StreamExt, TryStreamExt};
 use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::response_op::Response;
 use quorate_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyValue,
-    PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
+    TxnRequest, TxnResponse,
 };
 use quorate_proto::raft::v1::ReadEtcdResponse;
 use quorate_proto::raft::v1::etcd_command::Action;
@@ -18,6 +21,7 @@ use tokio::time::timeout_at;
 
 use crate::keyspace::{Call, Reply};
 use crate::outline::Outlined;
+use crate::range_stream::RangeStreamRequest;
 use crate::shards::{FRAME_BYTES, HistoryHold, single_range};
 use crate::status;
 use crate::transfer::{Rest, Source, Transfer};
@@ -179,6 +183,13 @@ fn only(mut txn: TxnResponse) -> (Option<ResponseHeader>, Option<Response>) {
     (txn.header, txn.responses.pop().and_then(|it| it.response))
 }
 
+fn only_range(txn: TxnResponse) -> Option<RangeResponse> {
+    match only(txn) {
+        (header, Some(Response::ResponseRange(it))) => Some(RangeResponse { header, ..it }),
+        _ => None,
+    }
+}
+
 fn mismatch() -> Failure {
     Failure::of(Reason::OutcomeUnknown, "the shard returned the wrong kind of response")
 }
@@ -194,10 +205,28 @@ pub(crate) async fn range(
     call: Call<'_>,
     request: RangeRequest,
 ) -> Result<Reply<RangeResponse>, Failure> {
-    run(call, Request::RequestRange(request).into()).await?.reply(|txn| match only(txn) {
-        (header, Some(Response::ResponseRange(it))) => Some(RangeResponse { header, ..it }),
-        _ => None,
-    })
+    run(call, Request::RequestRange(request).into()).await?.reply(only_range)
+}
+
+/// `timeout` is the client's. Kubernetes gives none, and asks for a whole resource at once.
+pub(crate) async fn range_stream(
+    call: Call<'_>,
+    request: RangeStreamRequest,
+    timeout: Option<Duration>,
+) -> Result<Reply<RangeStreamResponse>, Failure> {
+    let as_txn = TxnRequest::from(Request::RequestRange(request.0.clone()));
+    // As in etcd, the errors of Range come first.
+    as_txn.check()?;
+    request.check_options()?;
+    let Results { txn, transfer, .. } = Box::pin(run(call.long_step(timeout), as_txn)).await?;
+    let range = only_range(txn).ok_or_else(mismatch)?;
+    let Some(transfer) = transfer else {
+        return Ok(Reply::Whole(RangeStreamResponse { range_response: Some(range) }));
+    };
+    let rest = transfer.rest.as_ref().map_or(0, |rest| rest.bytes);
+    let len = range.kvs.iter().map(loaded_len).sum::<usize>() + rest;
+    let frames = transfer.chunks(range).map_err(|failure| status::of_failure(&failure)).boxed();
+    Ok(Reply::InFrames { len, frames })
 }
 
 pub(crate) async fn put(

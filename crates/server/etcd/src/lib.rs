@@ -9,6 +9,7 @@
 //! | `api`, `methods` | The entry points of a listener |
 //! | `keyspace` | What its handlers share: the middleware, the shard and response headers |
 //! | `kv`, `lease`, `cluster`, `alarms`, `users`, `watch`, `election`, `snapshot` | The handlers |
+//! | `range_stream` | The request of RangeStream |
 //! | `ongoing` | What streams and long requests share: their retries, and what ends them |
 //! | `outline`, `transfer` | Large responses, which are read and encoded as they are sent |
 //! | `access` | The permissions and audit descriptions of requests |
@@ -31,6 +32,7 @@ mod methods;
 mod metrics;
 mod ongoing;
 mod outline;
+mod range_stream;
 mod shards;
 mod snapshot;
 pub mod status;

@@ -4,8 +4,8 @@
 //! revision, so any replica can supply both while a [`HistoryHold`] keeps the later changes. Each
 //! frame waits for room in the response budget.
 
-use std::iter;
 use std::sync::Arc;
+use std::{iter, mem, vec};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -13,7 +13,7 @@ use quorate_admission::{Permit, User};
 use quorate_proto::etcd::EtcdError;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::response_op::Response;
-use quorate_proto::etcdserverpb::{KeyValue, RangeRequest};
+use quorate_proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse, RangeStreamResponse};
 use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdRest, ReadEtcdRequest, ReadEtcdResponse};
@@ -21,8 +21,8 @@ use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context::RequestContext;
 use quorate_router::metrics::ShedReason;
 use quorate_router::node_context::NodeContext;
-use quorate_service::direct::PREFIX_BYTES;
-use quorate_state_machine::etcd::Deferred;
+use quorate_service::direct::{PREFIX_BYTES, encode};
+use quorate_state_machine::etcd::{Deferred, loaded_len};
 use tokio::time::{Instant, timeout_at};
 
 use crate::keyspace::Call;
@@ -184,6 +184,56 @@ impl Transfer {
             }
         };
         Ok(stream::try_unfold(frames, next).boxed())
+    }
+
+    /// Returns a range as the messages of RangeStream, each with its gRPC prefix. They end at their
+    /// first error.
+    pub fn chunks(self, mut range: RangeResponse) -> BoxStream<'static, Result<Bytes, Failure>> {
+        let (kvs, has_hold) = (mem::take(&mut range.kvs).into_iter(), self.history.is_some());
+        let chunks = Box::new(Chunks { transfer: self, kvs, summary: Some(range) });
+        let next = move |mut chunks: Box<Chunks>| async move {
+            match chunks.next().await {
+                Ok(chunk) => Ok(chunk.map(|chunk| (chunk, chunks))),
+                Err(failure) if has_hold => Err(HistoryHold::explain(failure)),
+                Err(failure) => Err(failure),
+            }
+        };
+        stream::try_unfold(chunks, next).boxed()
+    }
+}
+
+struct Chunks {
+    transfer: Transfer,
+    /// The keys that have been read, but not sent.
+    kvs: vec::IntoIter<KeyValue>,
+    /// The header, `more` and `count`, until the last chunk takes them.
+    summary: Option<RangeResponse>,
+}
+
+impl Chunks {
+    async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+        if self.summary.is_none() {
+            return Ok(None);
+        }
+        let Transfer { source, rest, .. } = &mut self.transfer;
+        let (mut kvs, mut bytes) = (Vec::new(), 0);
+        while bytes < FRAME_BYTES {
+            if let Some(kv) = self.kvs.next() {
+                bytes += loaded_len(&kv);
+                kvs.push(kv);
+            } else if let Some(rest) = rest.as_mut().filter(|it| !it.is_empty()) {
+                self.kvs = rest.next_part(source).await?.into_iter();
+            } else {
+                break;
+            }
+        }
+        let deadline = Instant::now() + TIMEOUT_MAX;
+        let _room = source.wait_for_room(bytes.min(HEADROOM_BYTES), deadline).await?;
+        source.resolve(kvs.iter_mut().collect()).await?;
+        let is_last = self.kvs.as_slice().is_empty() && rest.as_ref().is_none_or(Rest::is_empty);
+        let summary = self.summary.take_if(|_| is_last).unwrap_or_default();
+        let range_response = Some(RangeResponse { kvs, ..summary });
+        Ok(Some(encode(&RangeStreamResponse { range_response })))
     }
 }
 
