@@ -156,11 +156,17 @@ fn require_features(request: &mut AdminRequest) {
             if settings.is_some_and(|it| it.retention.is_some() || it.retention_bytes != 0) {
                 require(&mut create.required_features, Feature::Watch);
             }
+            if settings.is_some_and(|it| it.delete_in_parts) {
+                require(&mut create.required_features, Feature::DeleteInParts);
+            }
         }
-        AdminRequest::AlterKeyspace(alter)
-            if alter.fields.iter().any(|field| field.starts_with("retention")) =>
-        {
-            require(&mut alter.required_features, Feature::Watch);
+        AdminRequest::AlterKeyspace(alter) => {
+            if alter.fields.iter().any(|field| field.starts_with("retention")) {
+                require(&mut alter.required_features, Feature::Watch);
+            }
+            if alter.fields.iter().any(|field| field == "delete_in_parts") {
+                require(&mut alter.required_features, Feature::DeleteInParts);
+            }
         }
         _ => {}
     }

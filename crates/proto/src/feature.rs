@@ -3,7 +3,7 @@
 use crate::v1::Feature;
 
 /// The features that this version supports.
-pub const FEATURES: [Feature; 10] = [
+pub const FEATURES: [Feature; 11] = [
     Feature::Ttl,
     Feature::Lease,
     Feature::Fence,
@@ -14,6 +14,7 @@ pub const FEATURES: [Feature; 10] = [
     Feature::Crdt,
     Feature::Backup,
     Feature::Expire,
+    Feature::DeleteInParts,
 ];
 
 impl Feature {

@@ -98,6 +98,9 @@ pub const SEPARATE_GRANTS_LEVEL: u32 = 7;
 /// moves for a change in the load of their clients.
 pub const SMALL_MOVES_LEVEL: u32 = 7;
 
+/// The cluster version from which an etcd keyspace can delete large ranges in parts.
+pub const DELETE_IN_PARTS_LEVEL: u32 = 8;
+
 /// The feature level that introduces idempotency keys.
 pub const IDEMPOTENCY_LEVEL: u32 = 7;
 

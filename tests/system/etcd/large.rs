@@ -24,9 +24,10 @@ use tonic::transport::Channel;
 use super::gateway::http;
 use super::scale::peak_mib;
 use super::{
-    KEYSPACE, Watch, assert_fails, bytes, connect, get, prepare, put, revision, start_prepared,
+    KEYSPACE, Watch, assert_fails, bytes, connect, get, prepare, put, revision, start,
+    start_prepared,
 };
-use crate::cluster::membership::kvctl;
+use crate::cluster::membership::{kvctl, says};
 use crate::ops::metrics::wait_for;
 
 /// With the least memory, a node has 8 MiB for all requests and responses.
@@ -290,4 +291,40 @@ async fn watchers_that_catch_up_over_a_huge_revision_wait_for_each_other() {
     join_all((0..24).map(open)).await;
     let after = peak_mib(&cluster, 1);
     assert!(after < before + 200, "the node grew from {before} to {after} MiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn a_range_beyond_the_limit_is_deleted_in_parts_if_the_keyspace_allows_it() {
+    let (cluster, keys) = (start(1).await, Keys { count: 70_000, value_bytes: 1 });
+    keys.fill(&cluster).await;
+    let mut kv = client(&cluster, 1);
+    for neighbour in ["s", "s0"] {
+        kv.put(put(neighbour, "")).await.unwrap();
+    }
+    let RangeRequest { key, range_end, .. } = prefix();
+    let all = DeleteRangeRequest { key, range_end, prev_kv: false };
+    let refused = kv.delete_range(patient(all.clone())).await;
+    assert_fails(refused, Code::InvalidArgument, "--delete-in-parts");
+
+    kvctl(&cluster, &format!("keyspace alter {KEYSPACE} --delete-in-parts"), 0);
+    says(&cluster, &format!("keyspace show {KEYSPACE}"), 0, "delete-in-parts\ttrue");
+    let in_txn = TxnRequest::from(Request::RequestDeleteRange(all.clone()));
+    assert_fails(kv.txn(patient(in_txn)).await, Code::InvalidArgument, "at most 65536 keys");
+    let with_values = patient(DeleteRangeRequest { prev_kv: true, ..all.clone() });
+    assert_fails(kv.delete_range(with_values).await, Code::InvalidArgument, "without prev_kv");
+
+    let before = revision(kv.range(get("s")).await.unwrap().into_inner().header);
+    let deleted = kv.delete_range(all.clone()).await.unwrap().into_inner();
+    assert!(deleted.deleted == 70_000 && revision(deleted.header) > before + 1, "{deleted:?}");
+    let left = RangeRequest { range_end: bytes("t"), ..get("s") };
+    let left = kv.range(left).await.unwrap().into_inner();
+    assert_eq!(Vec::from_iter(left.kvs.into_iter().map(|it| it.key)), ["s", "s0"]);
+    assert_eq!(revision(left.header), revision(deleted.header));
+
+    // A range within the limit is still deleted at one revision.
+    Keys { count: 5_000, ..keys }.fill(&cluster).await;
+    let before = revision(kv.range(get("s")).await.unwrap().into_inner().header);
+    let deleted = kv.delete_range(all).await.unwrap().into_inner();
+    assert_eq!((deleted.deleted, revision(deleted.header)), (5_000, before + 1));
 }

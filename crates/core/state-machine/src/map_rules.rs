@@ -14,8 +14,8 @@ use quorate_proto::{
     map::voters,
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
     version::{
-        BOUNDARY_LEVEL, KEPT_COPY_LEVEL, MARK_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL,
-        SUCCESSION_LEVEL, TXN_LEVEL,
+        BOUNDARY_LEVEL, DELETE_IN_PARTS_LEVEL, KEPT_COPY_LEVEL, MARK_LEVEL, NAME_LEVEL,
+        RECOVERY_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL,
     },
 };
 use thiserror::Error;
@@ -69,6 +69,11 @@ pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
     rule!(
         version >= BOUNDARY_LEVEL || !has_origins,
         "cluster version {version} has no origins of boundaries"
+    );
+    let deletes_in_parts = map.keyspaces.iter().any(|it| it.settings().delete_in_parts);
+    rule!(
+        version >= DELETE_IN_PARTS_LEVEL || !deletes_in_parts,
+        "cluster version {version} has no deletions in parts"
     );
     check_nodes(&map.nodes)?;
     check_shards(map)?;

@@ -103,7 +103,9 @@ impl EtcdError {
             Self::TooManyRows => {
                 own = format!(
                     "a request that writes may read or delete at most {TXN_ROWS_MAX} keys and \
-                     {TXN_VISITED_BYTES_MAX} bytes; divide its ranges"
+                     {TXN_VISITED_BYTES_MAX} bytes; divide its ranges, or, for a DeleteRange \
+                     without prev_kv that need not be atomic, run `kvctl keyspace alter NAME \
+                     --delete-in-parts`"
                 );
                 (Reason::TooLarge, InvalidArgument, own.as_str())
             }

@@ -18,7 +18,9 @@ use quorate_proto::raft::v1::{
 use quorate_proto::v1::{
     ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
 };
-use quorate_proto::version::{KEYSPACE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, TXN_LEVEL};
+use quorate_proto::version::{
+    DELETE_IN_PARTS_LEVEL, KEYSPACE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, TXN_LEVEL,
+};
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forward, Forwarded, LostResponse};
@@ -113,6 +115,12 @@ fn newer_feature(order: &Order) -> Option<(&'static str, u32)> {
         Order::RecoverShards(_) => Some(("shard recoveries", RECOVERY_LEVEL)),
         Order::Resize(_) => Some(("resizes", NAME_LEVEL)),
         Order::AddNode(it) if !it.name.is_empty() => Some(("node names", NAME_LEVEL)),
+        Order::CreateKeyspace(it) if it.settings.iter().any(|it| it.delete_in_parts) => {
+            Some(("deletions in parts", DELETE_IN_PARTS_LEVEL))
+        }
+        Order::AlterKeyspace(it) if it.settings.iter().any(|it| it.delete_in_parts) => {
+            Some(("deletions in parts", DELETE_IN_PARTS_LEVEL))
+        }
         Order::AcceptTime(_) => Some(("accepted times", TXN_LEVEL)),
         _ => order.keyspace().map(|_| ("keyspaces", KEYSPACE_LEVEL)),
     }

@@ -90,7 +90,10 @@ impl EtcdApi {
                 self.serve(origin, message, move |call, it| kv::range_stream(call, it, timeout))
             }
             Method::EtcdPut => self.serve(origin, message, kv::put),
-            Method::EtcdDeleteRange => self.serve(origin, message, kv::delete_range),
+            Method::EtcdDeleteRange => {
+                let timeout = given_timeout(origin.metadata);
+                self.serve(origin, message, move |call, it| kv::delete_range(call, it, timeout))
+            }
             Method::EtcdTxn => self.serve(origin, message, kv::txn),
             Method::EtcdCompact => self.serve(origin, message, kv::compact),
             Method::EtcdLeaseGrant => self.serve(origin, message, lease::grant),

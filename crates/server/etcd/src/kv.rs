@@ -19,11 +19,12 @@ use quorate_router::metrics::ShedReason;
 use quorate_state_machine::etcd::{Deferred, key_values, loaded_len};
 use tokio::time::timeout_at;
 
+use crate::deletion;
 use crate::keyspace::{Call, Reply};
 use crate::outline::Outlined;
 use crate::range_stream::RangeStreamRequest;
 use crate::shards::{FRAME_BYTES, HistoryHold, single_range};
-use crate::status;
+use crate::status::{self, mismatch};
 use crate::transfer::{Rest, Source, Transfer};
 
 /// How often a read is repeated after waiting for memory, or because its revision was trimmed.
@@ -190,10 +191,6 @@ fn only_range(txn: TxnResponse) -> Option<RangeResponse> {
     }
 }
 
-fn mismatch() -> Failure {
-    Failure::of(Reason::OutcomeUnknown, "the shard returned the wrong kind of response")
-}
-
 pub(crate) async fn txn(
     call: Call<'_>,
     request: TxnRequest,
@@ -242,7 +239,11 @@ pub(crate) async fn put(
 pub(crate) async fn delete_range(
     call: Call<'_>,
     request: DeleteRangeRequest,
+    timeout: Option<Duration>,
 ) -> Result<Reply<DeleteRangeResponse>, Failure> {
+    if deletion::is_divisible(&call, &request) {
+        return Box::pin(deletion::delete_range(&call, request, timeout)).await.map(Reply::Whole);
+    }
     run(call, Request::RequestDeleteRange(request).into()).await?.reply(|txn| match only(txn) {
         (header, Some(Response::ResponseDeleteRange(it))) => {
             Some(DeleteRangeResponse { header, ..it })

@@ -9,6 +9,7 @@
 //! | `api`, `methods` | The entry points of a listener |
 //! | `keyspace` | What its handlers share: the middleware, the shard and response headers |
 //! | `kv`, `lease`, `cluster`, `alarms`, `users`, `watch`, `election`, `snapshot` | The handlers |
+//! | `deletion` | A DeleteRange that runs in parts |
 //! | `range_stream` | The request of RangeStream |
 //! | `ongoing` | What streams and long requests share: their retries, and what ends them |
 //! | `outline`, `transfer` | Large responses, which are read and encoded as they are sent |
@@ -22,6 +23,7 @@ mod access;
 mod alarms;
 mod api;
 mod cluster;
+mod deletion;
 mod election;
 mod exporter;
 pub mod json;

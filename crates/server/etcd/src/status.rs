@@ -95,6 +95,11 @@ pub(crate) fn verbatim(code: Code, text: &str) -> Failure {
     }
 }
 
+/// Returns the failure for results that do not match their request.
+pub(crate) fn mismatch() -> Failure {
+    Failure::of(Reason::OutcomeUnknown, "the shard returned the wrong kind of response")
+}
+
 /// Returns whether the failure is [`EtcdError::ResponseTooLarge`].
 pub(crate) fn is_response_too_large(failure: &Failure) -> bool {
     let own = EtcdError::ResponseTooLarge.failure();

@@ -143,7 +143,8 @@ impl Rest {
     }
 }
 
-fn after(key: &[u8]) -> Bytes {
+/// Returns the least key that follows `key`.
+pub(crate) fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 

@@ -201,6 +201,9 @@ impl<'a> View<'a> {
             add("retention", &time(settings.retention.unwrap_or_default()));
             add("retention-bytes", &size(settings.history_bytes_max()));
         }
+        if keyspace.etcd {
+            add("delete-in-parts", &settings.delete_in_parts.to_string());
+        }
         // The summary already has the replica count.
         placement_facts(&self.placement).skip(1).for_each(|(name, value)| add(name, &value));
         for partition in &keyspace.partitions {
@@ -245,6 +248,7 @@ impl<'a> View<'a> {
             "async_lag_ms": settings.async_lag.map_or(0, millis),
             "retention_ms": settings.retention.map_or(0, millis),
             "retention_bytes": settings.history_bytes_max(),
+            "delete_in_parts": settings.delete_in_parts,
             "placement": placement_json(&self.placement),
             "partitions": Value::from_iter(partitions),
             "shards": Value::from_iter(self.status.shards.iter().map(shard_json)),

@@ -99,8 +99,8 @@ fn altered(old: &MapKeyspace, request: &AlterKeyspaceRequest) -> Result<MapKeysp
         fields.is_empty(),
         "fields",
         "{} is not a field that can be altered; use max_bytes, ack, async_lag, default_read, \
-         retention, retention_bytes, serve_unconfirmed, placement, or a part of it such as \
-         placement.replicas",
+         retention, retention_bytes, serve_unconfirmed, delete_in_parts, placement, or a part of \
+         it such as placement.replicas",
         quoted(fields.first().unwrap_or(&""))
     );
     validate::keyspace(&new)?;
@@ -158,6 +158,7 @@ fn copy_settings(fields: &mut BTreeSet<&str>, to: &mut KeyspaceSettings, from: &
             "ack" => to.ack = from.ack,
             "async_lag" => to.async_lag = from.async_lag,
             "serve_unconfirmed" => to.serve_unconfirmed = from.serve_unconfirmed,
+            "delete_in_parts" => to.delete_in_parts = from.delete_in_parts,
             "max_bytes" => to.max_bytes = from.max_bytes,
             // Never absent, or the default retention would turn the history on again.
             "retention" => to.retention = Some(from.retention.unwrap_or_default()),

@@ -122,6 +122,7 @@ fn an_invalid_definition_is_rejected_with_its_cause() {
         (Hash, |it| it.name = "A\n".into(), r#""A\n" is not a valid keyspace name"#),
         (Hash, |it| it.name.clear(), "not a valid keyspace name"),
         (Hash, |it| it.name = "default".into(), "already exists"),
+        (Hash, |it| settings(it).delete_in_parts = true, "created with --etcd"),
         (Hash, |it| it.partitioner = 9, "not a partitioner"),
         (Hash, |it| it.shards = u32::MAX, "at most 4096 shards"),
         (Hash, |it| it.lanes = 2, "--partition round-robin"),

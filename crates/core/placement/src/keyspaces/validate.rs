@@ -111,9 +111,15 @@ pub(super) fn partitions(partitions: &[ListPartition]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Rejects the options that an etcd keyspace cannot have.
+/// Rejects the options that an etcd keyspace cannot have, and those that only it can.
 fn etcd(keyspace: &MapKeyspace) -> Result<(), Failure> {
     let settings = keyspace.settings();
+    require!(
+        keyspace.etcd || !settings.delete_in_parts,
+        "delete_in_parts",
+        "--delete-in-parts applies only to keyspaces that are created with --etcd; in others, \
+         `kvctl del --prefix` deletes any number of keys"
+    );
     for (field, option, is_set) in [
         ("crdt_type", "--type", keyspace.crdt_type != 0),
         ("partitioner", "--partition", keyspace.partitioner() != Partitioner::Hash),

@@ -60,6 +60,11 @@ pub struct SettingsArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true")]
     serve_unconfirmed: Option<bool>,
+    /// In an etcd keyspace, run a DeleteRange that is too large for one revision in consecutive
+    /// parts, which is not atomic
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true")]
+    delete_in_parts: Option<bool>,
 }
 
 /// A setting, named like its option.
@@ -77,6 +82,7 @@ pub enum Setting {
     Retention,
     RetentionBytes,
     ServeUnconfirmed,
+    DeleteInParts,
 }
 
 impl Setting {
@@ -95,6 +101,7 @@ impl Setting {
             Self::Retention => "retention",
             Self::RetentionBytes => "retention_bytes",
             Self::ServeUnconfirmed => "serve_unconfirmed",
+            Self::DeleteInParts => "delete_in_parts",
         };
         partition.map_or(field.to_owned(), |name| format!("partitions.{name}.{field}"))
     }
@@ -145,6 +152,9 @@ impl SettingsArgs {
         }
         if let Some(serves) = self.serve_unconfirmed {
             changes.settings(Setting::ServeUnconfirmed).serve_unconfirmed = Some(serves);
+        }
+        if let Some(deletes) = self.delete_in_parts {
+            changes.settings(Setting::DeleteInParts).delete_in_parts = deletes;
         }
         let is_set = |(scope, setting): &Scoped<Setting>| {
             changes.0.fields.contains(&setting.path(scope.as_deref()))
@@ -270,8 +280,8 @@ pub fn setting(text: &str) -> Result<Scoped<Setting>, &'static str> {
     match Setting::from_str(name, false) {
         Ok(it) if scope.is_none() || it.path(None).starts_with("placement") => Ok((scope, it)),
         _ => Err("expected replicas, place, leaders, spread or readers, or, for the whole \
-                  keyspace, max-bytes, default-read, ack, async-lag, retention, retention-bytes \
-                  or serve-unconfirmed"),
+                  keyspace, max-bytes, default-read, ack, async-lag, retention, retention-bytes, \
+                  serve-unconfirmed or delete-in-parts"),
     }
 }
 

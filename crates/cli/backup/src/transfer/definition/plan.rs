@@ -249,6 +249,7 @@ fn changed_fields(old: &KeyspaceSettings, new: &KeyspaceSettings) -> Vec<String>
         serve_unconfirmed,
         retention,
         retention_bytes,
+        delete_in_parts,
     } = *new;
     let fields = [
         (
@@ -263,6 +264,7 @@ fn changed_fields(old: &KeyspaceSettings, new: &KeyspaceSettings) -> Vec<String>
         // An absent retention stands for the cluster's default.
         ("retention", retention.is_some() && retention != old.retention),
         ("retention_bytes", retention_bytes != old.retention_bytes),
+        ("delete_in_parts", delete_in_parts != old.delete_in_parts),
     ];
     fields.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.to_owned()).collect()
 }
