@@ -133,8 +133,8 @@ impl Client {
     /// Requests the status of all known nodes in parallel, waiting up to `timeout` for each.
     ///
     /// This works without a quorum or a map. Results are ordered by node id, with unidentified
-    /// endpoints last. Behind a port forward or a load balancer, the node that the client reaches
-    /// asks the others.
+    /// endpoints last. A node that the client cannot reach, as behind a port forward or in a
+    /// container, is asked through one that it can.
     pub async fn status(&self, timeout: Duration) -> Vec<NodeStatus> {
         let send = |mut c: ClusterClient<Channel>, node_id| async move {
             c.get_status(GetStatusRequest { node_id, ..Default::default() }).await
@@ -178,8 +178,8 @@ impl Client {
         let (send, identify, router) = (&send, &identify, &self.inner.router);
         let asked = all_connections.iter().map(|(id, connection)| async move {
             let relayed = async {
-                router.reachable(connection.clone()).await;
-                let (id, endpoint) = id.zip(router.endpoint_for(connection))?;
+                let id = (*id)?;
+                let endpoint = router.relay_for(connection).await?;
                 let response = query_node(&endpoint, deadline, |c| send(c, id)).await;
                 // An older node describes itself instead.
                 response.ok().filter(|response| identify(response).0 == id)

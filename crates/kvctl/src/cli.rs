@@ -184,6 +184,11 @@ impl GlobalArgs {
         }
     }
 
+    /// Returns whether the endpoints are the default ones, which only guess where nodes are.
+    pub fn guesses_endpoints(&self) -> bool {
+        self.endpoints.join(",") == DEFAULT_ENDPOINTS
+    }
+
     /// Returns options for a second cluster, without any of this one's credentials.
     pub fn for_other_cluster(&self, endpoints: Vec<String>) -> GlobalArgs {
         let GlobalArgs { connect_timeout, output, .. } = *self;

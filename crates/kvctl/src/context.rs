@@ -86,6 +86,12 @@ impl Context {
         })
     }
 
+    /// Returns whether to report on an endpoint that is not a node of the cluster. A default one is
+    /// of no interest once the cluster is found.
+    pub fn reports_other_endpoints(&self) -> bool {
+        !self.global.guesses_endpoints() || self.client.known_map().is_none()
+    }
+
     /// Creates the context of a command.
     pub fn new(
         global: &GlobalArgs,

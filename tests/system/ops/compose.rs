@@ -217,6 +217,8 @@ impl Project {
             self.compose(&["exec", "-T", "node2", "kvctl", "get", "first-00007"]),
             "value 7"
         );
+        let status = self.compose(&["exec", "-T", "node1", "kvctl", "status"]);
+        assert!(status.contains("3 of 3 nodes answer"), "{status}");
         let shown = self.compose(&["exec", "-T", "node1", "kvnode", "config", "show"]);
         assert!(shown.contains("environment QUORATE_MEMORY"), "{shown}");
         let user = docker(&["inspect", "--format", "{{.Config.User}}", &self.container(1)]);

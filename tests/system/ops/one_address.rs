@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 
 use quorate_tests::cluster::{Certificates, TIMEOUT};
+use quorate_tests::ports::lease;
 use quorate_tests::{Cluster, ClusterOptions, binaries, until, until_async};
 
 /// Returns the exit code and the output. A wait for an advertised address would time out.
@@ -60,4 +61,30 @@ async fn one_address_serves_requests_and_the_status_of_every_node() {
     let health = until_async("the node reports the outage", TIMEOUT, is_down).await;
     assert_eq!((health.healthy, health.shards, health.silent_node_ids), (false, 4, vec![2, 3]));
     assert!(health.problems.concat().contains("needs 2 of n1 n2 n3"), "{:?}", health.problems);
+}
+
+/// As in a container of the Compose file, where only the address of its own node works.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn one_advertised_address_serves_the_status_of_every_node() {
+    let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
+    let unused = lease(2);
+    cluster.start_node(1);
+    for (id, port) in [2, 3].into_iter().zip(&unused) {
+        cluster.start_node_with(id, &["--advertise-client", &port.address()]);
+    }
+    cluster.wait_ready().await;
+    let all = format!("{},{},{}", cluster.endpoint(1), unused[0].address(), unused[1].address());
+    let health_says = |endpoints: &str, words: &str| {
+        let mut command = std::process::Command::new(binaries::path("kvctl"));
+        command.args(["--endpoints", endpoints, "health"]);
+        until(words, TIMEOUT, || {
+            let output = command.output().expect("kvctl starts");
+            String::from_utf8_lossy(&output.stdout).trim_end().ends_with(words).then_some(())
+        });
+    };
+    health_says(&cluster.endpoint(1), "3 of 3 nodes answer");
+    health_says(&all, "3 of 3 nodes answer");
+    cluster.kill(3);
+    health_says(&all, "2 of 3 nodes answer");
 }

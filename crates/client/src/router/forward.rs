@@ -32,9 +32,24 @@ impl Router {
         endpoint
     }
 
+    /// Returns an endpoint that can ask `node` about itself, if this client has never reached it.
+    ///
+    /// Other advertised addresses may work: in a container, that of its own node does.
+    pub async fn relay_for(&self, node: &Arc<Connection>) -> Option<Arc<Connection>> {
+        if !node.has_connected() && !node.is_unreachable() {
+            node.probe();
+            let _ = tokio::time::timeout(CONNECT_WAIT, node.probed()).await;
+        }
+        if node.has_connected() {
+            return None;
+        }
+        let all = self.all_connections().into_iter().map(|it| it.1);
+        best_proven(all.filter(|it| self.is_seed(it)))
+    }
+
     /// Returns a working endpoint, unless there is evidence that `node` can be reached directly:
     /// it has been, or the user has named an advertised address.
-    pub fn endpoint_for(&self, node: &Arc<Connection>) -> Option<Arc<Connection>> {
+    fn endpoint_for(&self, node: &Arc<Connection>) -> Option<Arc<Connection>> {
         if node.has_connected() || self.is_seed(node) {
             return None;
         }
@@ -43,9 +58,14 @@ impl Router {
         if nodes.iter().any(|(_, node)| self.is_seed(node)) {
             return None;
         }
-        let proven = endpoints.into_iter().map(|it| it.1).filter(|it| it.has_served_map());
-        proven
-            .filter(|it| it.health() == ConnectionHealth::Healthy || !it.is_unreachable())
-            .min_by_key(|it| it.health() == ConnectionHealth::Suspect)
+        best_proven(endpoints.into_iter().map(|it| it.1))
     }
+}
+
+/// Returns the healthiest of the endpoints that have served the map and can still be reached.
+fn best_proven(endpoints: impl Iterator<Item = Arc<Connection>>) -> Option<Arc<Connection>> {
+    endpoints
+        .filter(|it| it.has_served_map())
+        .filter(|it| it.health() == ConnectionHealth::Healthy || !it.is_unreachable())
+        .min_by_key(|it| it.health() == ConnectionHealth::Suspect)
 }

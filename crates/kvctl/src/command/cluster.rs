@@ -152,6 +152,7 @@ async fn fetch_view(context: &Context) -> Result<ClusterView> {
     if let Some(error) = errors.find(|error| is_unanswered && is_auth_error(error)) {
         return Err(error.clone().into());
     }
+    asked.retain(|node| node.node_id.is_some() || context.reports_other_endpoints());
     let responses = asked.into_iter().map(|node| NodeResponse {
         id: node.node_id,
         refused: node.status.as_ref().is_err_and(refuses),

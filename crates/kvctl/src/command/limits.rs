@@ -63,8 +63,9 @@ type Group = (Vec<u64>, NodeLimits);
 type Row<'a> = (&'static str, Vec<(Vec<u64>, &'a LimitValue)>);
 
 pub async fn run(context: &mut Context) -> Result<Exit> {
-    let asked = context.wait_for("the limits", context.client.infos(TIMEOUT)).await;
+    let mut asked = context.wait_for("the limits", context.client.infos(TIMEOUT)).await;
     context.client.check_endpoints()?;
+    asked.retain(|node| node.node_id.is_some() || context.reports_other_endpoints());
     let (groups, silent) = grouped(asked);
     for (name, why) in &silent {
         context.remark(format!("{name}: {why}"));

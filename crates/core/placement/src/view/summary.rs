@@ -51,7 +51,9 @@ impl ClusterView {
 
     /// Summarizes the nodes: `1 of 3 nodes answers; n2 n3 cannot be reached from here`.
     fn nodes_summary(&self) -> String {
-        let (responding, total) = (self.responding(), self.nodes.len());
+        // Once the members are known, a silent endpoint that is none of them is not a node.
+        let is_node = |it: &&NodeView| it.id.is_some() || it.status.is_ok() || self.map.is_none();
+        let (responding, total) = (self.responding(), self.nodes.iter().filter(is_node).count());
         let nodes = if total == 1 { "node" } else { "nodes" };
         let verb = if responding == 1 { "answers" } else { "answer" };
         let message = format!("{responding} of {total} {nodes} {verb}");

@@ -18,6 +18,14 @@ fn a_healthy_cluster_has_no_problems() {
 }
 
 #[test]
+fn a_silent_endpoint_outside_the_map_is_a_problem_but_not_a_node() {
+    let answers = [healthy_three(), vec![NodeResponse { id: None, ..silent(4) }]].concat();
+    let view = ClusterView::new(answers, Some(map(2)));
+    assert_eq!(view.summary(), "2 of 2 shards serve; 3 of 3 nodes answer");
+    assert!(view.problems().concat().contains("127.0.0.1:7404"), "{:?}", view.problems());
+}
+
+#[test]
 fn a_shard_without_a_leader_is_in_the_sentence() {
     let lonely =
         ReplicaStatus { leaderless_for: Duration::from_secs(4).try_into().ok(), ..follower(3, 0) };
