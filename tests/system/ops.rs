@@ -9,3 +9,4 @@ mod mass_expiry;
 pub(crate) mod metrics;
 mod one_address;
 pub(crate) mod probes;
+mod wrong_ports;

@@ -86,8 +86,10 @@ impl AttemptError {
     }
 
     fn plain(status: &Status, effect: Effect, broken: bool) -> AttemptError {
+        // tonic reports a web server's response as INTERNAL, which would indicate a bug.
+        let is_foreign = status.code() == Code::Internal && http_status(status).is_some();
         AttemptError {
-            code: status.code(),
+            code: if is_foreign { Code::Unknown } else { status.code() },
             failure: None,
             message: status_message(status),
             request_id: String::new(),
@@ -258,11 +260,21 @@ fn has_source<E: StdError + 'static>(status: &Status) -> bool {
 
 /// The prefix of tonic's error message for a response that is not gRPC.
 const NOT_GRPC: &str = "grpc-status header missing";
+/// What precedes the HTTP status in its message for such a response that has a body.
+const NOT_GRPC_BODY: &str = "while receiving response with status: ";
+
+/// Returns the HTTP status of a response that is not gRPC.
+fn http_status(status: &Status) -> Option<&str> {
+    let message = status.message();
+    if message.starts_with(NOT_GRPC) {
+        return message.rsplit(' ').next();
+    }
+    message.split_once(NOT_GRPC_BODY)?.1.split(' ').next()
+}
 
 /// Returns the message of a status, followed by its root cause.
 fn status_message(status: &Status) -> String {
-    if status.message().starts_with(NOT_GRPC) {
-        let http = status.message().rsplit(' ').next().unwrap_or_default();
+    if let Some(http) = http_status(status) {
         if http == "431" {
             return "the request headers are too large for the node or a proxy (HTTP status 431); \
                     use a shorter bearer token"
@@ -367,6 +379,14 @@ mod tests {
         let error = AttemptError::from_status(&Status::from_error(Box::new(reset)));
         assert_eq!((error.effect, error.broken), (Effect::Maybe, true));
         assert_eq!(error.message, "connection reset", "the cause is named once");
+    }
+
+    #[test]
+    fn a_web_page_is_a_wrong_port_and_not_a_bug() {
+        let text = format!("invalid compression flag: 60 {NOT_GRPC_BODY}404 Not Found");
+        let error = AttemptError::from_status(&Status::internal(text));
+        assert_eq!((error.code, error.effect), (Code::Unknown, Effect::Maybe));
+        assert!(error.message.contains("(HTTP status 404): this is not"), "{}", error.message);
     }
 
     #[test]

@@ -33,7 +33,7 @@ use crate::entrance::{Entrance, Entry, TrackedBody};
 use crate::health;
 use crate::limiter::CallerKind;
 use crate::payload::{Payload, unary_response};
-use crate::protocol::NotGrpc;
+use crate::protocol::{NotGrpc, wrong_port};
 use crate::stream_body::StreamBody;
 use reader::MessageReader;
 pub use routes::EtcdRoutes;
@@ -89,6 +89,8 @@ impl EtcdDispatcher {
             Err(Status::permission_denied("the page's origin is not listed in --etcd-origins"))
         } else if let Some(page) = health::page(&self.routes.health, &head) {
             Ok(page.map(Payload::Plain))
+        } else if is_grpc && path.starts_with("/quorate.") {
+            Ok(wrong_port("etcd's API").map(|()| Payload::Nothing))
         } else if !is_grpc && head.method != http::Method::POST {
             let (api, version) = (&self.routes.api, self.routes.config.etcd_version);
             Ok(Box::pin(pages::serve(api, version, &entrance.caller, &head)).await)
@@ -285,10 +287,6 @@ fn json_chunks(method: Method, frames: Messages, bytes_max: usize) -> Result<Mes
 
 fn unimplemented(path: &str) -> Status {
     let path: String = path.chars().take(128).collect();
-    if path.starts_with("/quorate.") {
-        let message = format!("this port serves etcd's API; send {path} to the port of --listen");
-        return Status::unimplemented(message);
-    }
     let advice = match path.to_lowercase().contains("member") {
         true => "change members with `kvctl node`",
         false => "docs/etcd.md lists the methods",

@@ -34,6 +34,7 @@ use crate::dispatch::{Dispatcher, RouteTable};
 use crate::entrance::{Entry, TrackedBody};
 use crate::health;
 use crate::payload::Payload;
+use crate::protocol::{NotGrpc, wrong_port};
 use crate::stream_body::StreamBody;
 
 /// What the HTTP listener serves.
@@ -102,6 +103,10 @@ impl HttpDispatcher {
     ) -> Result<Response<Content>, HttpError> {
         if let Some(page) = health::page(&self.routes.health, head) {
             return Ok(page.map(Content::Whole));
+        }
+        if head.version == Version::HTTP_2 && NotGrpc::of(head).is_none() {
+            let refusal = wrong_port("the console and the HTTP API");
+            return Ok(refusal.map(|()| Content::Whole(Bytes::new())));
         }
         browser::check_site(head, &self.routes.hosts)?;
         // The console must not ask for a password on such a connection.

@@ -39,4 +39,5 @@ pub use http::HttpRoutes;
 pub use limiter::files::OpenFiles;
 pub use limiter::{EVICTED_MAX, peer_connections_max};
 pub use metrics::ListenerMetrics;
+pub use protocol::wrong_port;
 pub use server::{Listener, Services, serve_clients, serve_etcd, serve_http, serve_peers};

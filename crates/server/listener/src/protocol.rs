@@ -4,9 +4,10 @@
 use hyper::http::header::{ALLOW, CONTENT_TYPE};
 use hyper::http::request::Parts;
 use hyper::http::{HeaderName, HeaderValue, Method, Response, StatusCode};
+use quorate_proto::v1::{Failure, Reason};
 use quorate_router::context;
 use quorate_transport::FORWARD_PROOF_HEADER;
-use tonic::Status;
+use tonic::{Code, Status};
 
 const GRPC: &[u8] = b"application/grpc";
 
@@ -48,6 +49,17 @@ impl NotGrpc {
             Self::ContentType => StatusCode::UNSUPPORTED_MEDIA_TYPE,
         };
     }
+}
+
+/// Returns the response to a gRPC call on a port that `serves` something else. Without its details,
+/// a client would take it for that of a node that is too old for the method.
+pub fn wrong_port(serves: &str) -> Response<()> {
+    let message = format!(
+        "this port serves {serves}, not Quorate's gRPC API; use the port of the node's --listen, \
+         which is 7401 by default"
+    );
+    let details = Failure::of(Reason::NotOffered, message.clone()).to_details("");
+    Status::with_details(Code::Unimplemented, message, details).into_http()
 }
 
 /// Accepts a subtype or parameters, as in `application/grpc+proto`, but not gRPC-Web.

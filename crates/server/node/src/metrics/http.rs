@@ -6,16 +6,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{HeaderMap, StatusCode, Uri, Version, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::serve::Listener;
 use axum::{Extension, Router};
-use hyper::server::conn::http1;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use quorate_listener::wrong_port;
 use quorate_process::Fatal;
 use quorate_service::health::Health;
 use quorate_tls::{Acceptor, TlsStatus};
@@ -24,6 +26,9 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 use crate::metrics::Metrics;
+
+/// The most HTTP/2 requests of a connection that are being refused at once.
+const REFUSALS_MAX: u32 = 16;
 
 /// The checks behind `/livez`, `/readyz`, `/caughtupz` and `/servingz`.
 pub trait HealthSource: Send + Sync + 'static {
@@ -130,6 +135,7 @@ pub async fn serve(
         .route("/caughtupz", get(caught_up))
         .route("/servingz", get(serving))
         .layer(middleware::from_fn_with_state(state.clone(), refuse_foreign_host))
+        .layer(middleware::from_fn(refuse_http2))
         .with_state(state);
     tokio::select! {
         () = stop => {}
@@ -159,9 +165,23 @@ async fn serve_bounded(
         open.push_back(served.spawn(timeout(lifetime, async move {
             let (stream, standing) = tls.accept(stream).await.ok()?;
             let pages = TowerToHyperService::new(router.layer(Extension(standing)));
-            http1::Builder::new().serve_connection(TokioIo::new(stream), pages).await.ok()
+            let mut server = auto::Builder::new(TokioExecutor::new());
+            server.http2().max_concurrent_streams(REFUSALS_MAX);
+            server.serve_connection(TokioIo::new(stream), pages).await.ok()
         })));
     }
+}
+
+/// HTTP/2 is understood only to tell a gRPC client that it has the wrong port.
+async fn refuse_http2(request: Request, next: Next) -> Response {
+    if request.version() != Version::HTTP_2 {
+        return next.run(request).await;
+    }
+    let kind = request.headers().get(header::CONTENT_TYPE);
+    if kind.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc")) {
+        return wrong_port("metrics and health probes").map(|()| Body::empty());
+    }
+    (StatusCode::HTTP_VERSION_NOT_SUPPORTED, "use HTTP/1.1\n").into_response()
 }
 
 async fn scrape(
