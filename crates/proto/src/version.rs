@@ -111,6 +111,9 @@ pub const COUNTER_LEVEL: u32 = 7;
 /// can be split to spread their load and merged again.
 pub const BOUNDARY_LEVEL: u32 = 8;
 
+/// The cluster version from which a write treats a key that is past its deadline as expired.
+pub const OVERDUE_LEVEL: u32 = 8;
+
 /// The cluster version from which a replica with damaged rows is repaired in place.
 pub const REPAIR_LEVEL: u32 = 8;
 

@@ -14,6 +14,7 @@
 //! | [`program`], `user_rows` | The evaluator of transactions, and the records that it reads |
 //! | `value`, `separation` | Large values in rows of their own, and the conversion to them |
 //! | `change`, `expiry` | Every change to a user row, and the index of deadlines |
+//! | [`overdue`] | The keys that a leader expires ahead of a write |
 //! | [`history`] | Change rows, and reads in the past |
 //! | [`leases`] | Leases, and the keys that are attached to them |
 //! | [`etcd`] | The requests of the etcd API, on those rows |
@@ -57,6 +58,7 @@ pub mod map_rules;
 mod map_state;
 mod mode;
 mod operation;
+pub mod overdue;
 mod ownership;
 pub mod program;
 mod range_set;

@@ -237,6 +237,17 @@ impl StoredRecord {
     }
 }
 
+/// Returns whether a stored record is due at `clock_ms`, or `head` is too short a part to tell.
+pub(crate) fn head_may_be_due(head: &[u8], clock_ms: u64) -> bool {
+    let flags_at = if head.first() == Some(&OWNER_FORMAT) { 5 } else { 1 };
+    if head.get(flags_at).is_some_and(|flags| flags & FLAG_EXPIRY == 0) {
+        return false;
+    }
+    // Two revisions and the log time are between the flags and the deadline.
+    let deadline = head.get(flags_at + 25..).and_then(|rest| rest.first_chunk::<8>());
+    deadline.is_none_or(|deadline| u64::from_le_bytes(*deadline) <= clock_ms)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::raft::v1::{
     Command, GetOutcomeRequest, GetOutcomeResponse, LockSet, PrepareShardRequest,
@@ -87,6 +88,12 @@ pub trait Replica: Send + Sync {
         command: Command,
         after: LogTime,
     ) -> BoxFuture<'static, Result<Applied, Failure>>;
+
+    /// Returns the keys among `locks` that may be past their deadline.
+    fn find_overdue(&self, locks: Arc<LockSet>) -> BoxFuture<'_, Result<Vec<Bytes>, Failure>>;
+
+    /// Queues the expiry of those of `keys` that are due and free, ahead of later proposals.
+    fn expire(&self, keys: &[Bytes]);
 
     /// Reads the present rows among `locks` from the applied state.
     fn read_locked(

@@ -29,15 +29,16 @@ pub(crate) async fn prepare(
     node: &Arc<Node>,
     request: PrepareShardRequest,
 ) -> Result<Vote, Failure> {
-    let PrepareShardRequest { shard, prepare, after, holds_nothing, .. } = request;
+    let PrepareShardRequest { shard, prepare, after, holds_nothing, may_write, .. } = request;
     let Some(Prepare { attempt: Some(attempt), locks: Some(locks) }) = prepare else {
         return Err(Failure::of(Reason::BadRequest, "a Prepare needs an attempt and locks"));
     };
     let (replica, _) = node.leader(GroupId(shard))?;
     let (locks, deadline) = (Arc::new(locks), Instant::now() + WAIT_MAX);
     ceiling::reach(&*replica, LogTime(after)).await?;
+    let overdue = if may_write { replica.find_overdue(locks.clone()).await? } else { Vec::new() };
     Participant { node, replica, shard: GroupId(shard), attempt, locks, holds_nothing, deadline }
-        .vote(LogTime(after))
+        .vote(LogTime(after), &overdue)
         .await
 }
 
@@ -52,7 +53,7 @@ struct Participant<'a> {
 }
 
 impl Participant<'_> {
-    async fn vote(&self, after: LogTime) -> Result<Vote, Failure> {
+    async fn vote(&self, after: LogTime, overdue: &[Bytes]) -> Result<Vote, Failure> {
         let mut rejected_for = None;
         loop {
             let ticket = self.node.waits.enter_prepare(self.shard, &self.attempt, &self.locks);
@@ -60,6 +61,8 @@ impl Participant<'_> {
                 return Ok(Vote::Conflict(conflict));
             }
             resolver::flush_idle(self.node);
+            // Once the intents are held, the keys can no longer expire.
+            self.replica.expire(overdue);
             let prepare = Prepare {
                 attempt: Some(self.attempt.clone()),
                 locks: Some(LockSet::clone(&self.locks)),

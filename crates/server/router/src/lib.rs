@@ -15,6 +15,7 @@
 //! | [`leases`], [`coordinator`] | Who may use a lease; hooks for leases and two-phase commit |
 //! | `intents` | Waiting for keys that a transaction holds |
 //! | [`time`] | The ceiling of log time, and the clocks for TTLs |
+//! | [`overdue`] | Expiring the overdue keys of a write ahead of it |
 //! | [`validate`] | Checks of keys, values, conditions and sessions |
 //! | [`keyspace`], [`map_sync`], [`append_cursors`] | Finding the keyspace, shard and lane |
 //! | [`peers`] | Calling a shard on another node, and avoiding cut links and slow disks |
@@ -62,6 +63,7 @@ mod multi_get;
 pub mod node_context;
 pub mod observations;
 pub mod outcome;
+pub mod overdue;
 pub mod peers;
 pub mod pinned_leaders;
 pub mod proposal;

@@ -42,6 +42,8 @@ metrics! {
         intent_waits: counter,
         /// Repeated writes that this leader answered with the result of their idempotency key.
         idempotency_replays: counter,
+        /// Keys that the shards led here have deleted because their TTL ended.
+        expired_keys: counter,
         /// Fresh cuts that this node has taken for snapshot reads, watches and Cut requests.
         fresh_cuts: counter,
         /// Log entries proposed only to close a time for a cut or a watch.

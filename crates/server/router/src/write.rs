@@ -39,7 +39,7 @@ pub(crate) use destination::generated_keys;
 pub use guards::WriteGuards;
 pub use operation::from_batch_operations;
 pub use output::{WriteOutput, rejected};
-pub use proposal::propose_local;
+pub use proposal::{propose_behind, propose_local};
 pub use session_origin::session_suffix;
 pub use validated::ValidatedWrite;
 
@@ -192,7 +192,7 @@ async fn write_to(
                     Box::pin(write.propose(command, cluster_version, settings)).await?
                 } else {
                     let payload = command.encode(shard.group, shard.epoch, cluster_version);
-                    let write = ack::LocalWrite { node_ctx, context, shard, command };
+                    let write = ack::LocalWrite { node_ctx, context, shard, command, overdue: &[] };
                     write.propose(payload, settings).await?
                 };
                 match proposed {

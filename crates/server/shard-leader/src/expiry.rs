@@ -2,7 +2,8 @@
 //! here can delete a key that was renewed or locked meanwhile.
 //!
 //! Between passes, `ReplicaHandle::earliest_deadline` is a lower bound of all deadlines in the
-//! shard. A pass takes that bound over, and hands back a new one when it ends.
+//! shard. A pass takes that bound over, and hands back a new one when it ends. Meanwhile it
+//! publishes its progress as `unswept_deadline`, from which writes learn that no key is overdue.
 
 mod cursor;
 mod pacer;
@@ -21,7 +22,6 @@ use quorate_router::write::rejected;
 use quorate_state_machine::{CommandResponse, LogTime, command};
 use tokio::time::{Instant, sleep};
 
-use crate::metrics::DataMetrics;
 use crate::replica::read_shard;
 use cursor::Cursor;
 use pacer::{Backlog, Pace, Pacer, TICK_KEYS};
@@ -40,17 +40,16 @@ type OldestDue = Arc<AtomicU64>;
 struct ExpiryPass {
     led: LedShard,
     pacer: Arc<Pacer>,
-    metrics: Arc<DataMetrics>,
     cursor: Cursor,
     backlog: Backlog,
     oldest_due: OldestDue,
 }
 
 impl ExpiryPass {
-    fn new(led: LedShard, pacer: Arc<Pacer>, metrics: Arc<DataMetrics>) -> Self {
+    fn new(led: LedShard, pacer: Arc<Pacer>) -> Self {
         let cursor = Cursor::new(led.node_ctx.waits.clone(), led.shard.group);
         let oldest_due = Arc::new(AtomicU64::new(NEVER));
-        Self { led, pacer, metrics, cursor, backlog: Backlog::default(), oldest_due }
+        Self { led, pacer, cursor, backlog: Backlog::default(), oldest_due }
     }
 
     /// Retries by itself, because the cursor remembers the locked keys that it has passed.
@@ -82,10 +81,12 @@ impl ExpiryPass {
     /// Deletes one page of due keys.
     async fn step(&mut self) -> Result<Progress, Failure> {
         let LedShard { node_ctx, shard, .. } = &self.led;
+        shard.unswept_deadline.store(0, Ordering::Release);
         // Taken before the rows are read, so that a deadline is in the page or in the next bound.
         self.cursor.rewind(Position::before(shard.earliest_deadline.swap(NEVER, Ordering::AcqRel)));
         let watermark = shard.watermark();
         self.cursor.revisit(|key| watermark.is_locked(key), Instant::now());
+        self.publish_progress();
         let (start, now_ms) = (self.cursor.position().clone(), clock_ms(node_ctx));
         if start.deadline_ms > now_ms {
             return Ok(Progress::CaughtUp);
@@ -103,7 +104,13 @@ impl ExpiryPass {
         let progress =
             if next.deadline_ms > now_ms { Progress::CaughtUp } else { Progress::Behind };
         self.cursor.advance(next, locked, Instant::now());
+        self.publish_progress();
         Ok(progress)
+    }
+
+    fn publish_progress(&self) {
+        let bound = self.cursor.position().deadline_ms.min(self.cursor.oldest_locked_ms());
+        self.led.shard.unswept_deadline.store(bound, Ordering::Release);
     }
 
     /// Returns how many of the keys were deleted. The Ticks do not wait for each other, so that a
@@ -124,7 +131,7 @@ impl ExpiryPass {
             let CommandResponse::Ticked { expired } = response else {
                 return Err(rejected(response, false));
             };
-            self.metrics.counts.expired_keys.inc_by(expired as u64);
+            self.led.node_ctx.metrics.calls.expired_keys.inc_by(expired as u64);
             deleted += expired;
         }
         Ok(deleted)

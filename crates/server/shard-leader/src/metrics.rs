@@ -22,8 +22,6 @@ metrics! {
         txn_waiters: gauge,
         /// Outcomes of transactions that a shard led here had to ask for.
         txn_recoveries: counter,
-        /// Keys that the shards led here have deleted because their TTL ended.
-        expired_keys: counter,
         /// Bytes of change history in the shards led here.
         history_bytes: gauge,
         /// Log entries that trimmed the change history of the shards led here.

@@ -17,7 +17,7 @@ use quorate_router::context::RequestContext;
 use quorate_router::led::{self, failure};
 use quorate_router::node_context::NodeContext;
 use quorate_router::read::{from_disk, read_failure};
-use quorate_router::time;
+use quorate_router::{overdue, time};
 use quorate_state_machine::program::read_locked;
 use quorate_state_machine::{
     ApplyError, LogTime, Ownership, Record, UserRows, Watermark, cached_record,
@@ -101,6 +101,20 @@ impl Replica for LocalReplica {
             self.shard.stats.accesses.record(&lock.key);
         }
         led::propose(&self.node_ctx, &self.shard, command, after).boxed()
+    }
+
+    fn find_overdue(&self, locks: Arc<LockSet>) -> BoxFuture<'_, Result<Vec<Bytes>, Failure>> {
+        Box::pin(async move {
+            if !overdue::is_possible(&self.node_ctx, &self.shard) {
+                return Ok(Vec::new());
+            }
+            let context = RequestContext::internal();
+            overdue::find(&self.node_ctx, &context, &self.shard, &locks).await
+        })
+    }
+
+    fn expire(&self, keys: &[Bytes]) {
+        overdue::expire(&self.node_ctx, &self.shard, keys);
     }
 
     fn read_locked(

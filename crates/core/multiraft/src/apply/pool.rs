@@ -558,11 +558,12 @@ fn publish_watermark(
     applied: LogId,
     log_time: u64,
 ) {
-    shard.set_watermark(machine.watermark(applied, log_time));
-    shard.add_lease_hints(machine.take_lease_hints());
+    // First, so that a write that has waited for the watermark sees the deadlines too.
     if let Some(deadline_ms) = machine.take_earliest_deadline() {
         shard.lower_earliest_deadline(deadline_ms);
     }
+    shard.set_watermark(machine.watermark(applied, log_time));
+    shard.add_lease_hints(machine.take_lease_hints());
 }
 
 /// Returns the crash point for the stage of a move that this membership completes.

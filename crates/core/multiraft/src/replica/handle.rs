@@ -97,6 +97,8 @@ pub struct ReplicaHandle {
     /// A lower bound, in Unix milliseconds, on the deadlines of the keys written since the sweeper
     /// last raised this value. It is 0 after a load or an install.
     pub earliest_deadline: AtomicU64,
+    /// A lower bound on the deadlines of all other keys, which the sweeper maintains.
+    pub unswept_deadline: AtomicU64,
     /// The commit index with which the replica was opened.
     pub(crate) restored_commit: Index,
     watermark: watch::Sender<Watermark>,
@@ -104,6 +106,8 @@ pub struct ReplicaHandle {
     has_intents: AtomicBool,
     /// The number of the watermark's mode, for the same reason.
     mode: AtomicI32,
+    /// The term of the watermark, for the same reason.
+    applied_term: AtomicU64,
     lease_hints: Mutex<LeaseHints>,
     changes: Arc<ChangedShards>,
     leadership: watch::Sender<Leadership>,
@@ -141,10 +145,12 @@ impl ReplicaHandle {
             applied_index,
             stats: ShardStats::default(),
             earliest_deadline: AtomicU64::new(0),
+            unswept_deadline: AtomicU64::new(u64::MAX),
             restored_commit: Index(0),
             watermark: watch::Sender::default(),
             has_intents: AtomicBool::new(false),
             mode: AtomicI32::new(KeyspaceMode::Active.into()),
+            applied_term: AtomicU64::new(0),
             lease_hints: Mutex::default(),
             changes,
             leadership,
@@ -200,6 +206,7 @@ impl ReplicaHandle {
                 || !current.intents.ptr_eq(&watermark.intents)
                 || !current.decisions.ptr_eq(&watermark.decisions);
             if changed {
+                self.applied_term.store(current.term, Ordering::Release);
                 self.mode.store(current.mode.mode.into(), Ordering::Release);
                 self.has_intents.store(!current.intents.is_empty(), Ordering::Release);
             }
@@ -208,6 +215,20 @@ impl ReplicaHandle {
         if changed {
             self.changes.mark(self.group);
         }
+    }
+
+    /// Whether it has applied an entry of its current term, and so all entries of earlier leaders.
+    #[must_use]
+    pub fn has_applied_its_term(&self) -> bool {
+        self.applied_term.load(Ordering::Acquire) >= self.leadership().term.0
+    }
+
+    /// A lower bound on the deadlines of all applied keys, in Unix milliseconds.
+    #[must_use]
+    pub fn deadline_bound(&self) -> u64 {
+        // The sweeper lowers the second before it raises the first.
+        let earliest_ms = self.earliest_deadline.load(Ordering::Acquire);
+        earliest_ms.min(self.unswept_deadline.load(Ordering::Acquire))
     }
 
     pub(crate) fn lower_earliest_deadline(&self, deadline_ms: u64) {

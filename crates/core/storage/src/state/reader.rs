@@ -125,6 +125,21 @@ impl ShardReader {
         self.shared.lookup(&self.shared.view.load(), key)
     }
 
+    /// Like [`Self::try_get`], but may return only the first [`HEAD_BYTES`](crate::HEAD_BYTES) of
+    /// the row, which memory has of many more rows.
+    #[must_use]
+    pub fn try_get_head(&self, key: &RowKey) -> Lookup {
+        let view = self.shared.view.load();
+        match self.shared.lookup(&view, key) {
+            Lookup::Tree => {
+                let cache_id = view.stored.generation.cache_id;
+                let summary = self.shared.budget.cache().summary(cache_id, key);
+                summary.map_or(Lookup::Tree, |it| Lookup::Found(Bytes::copy_from_slice(it.head())))
+            }
+            known => known,
+        }
+    }
+
     /// Reads a row. May block on the disk.
     ///
     /// # Errors

@@ -38,6 +38,7 @@ pub(super) struct Prepares<'a> {
     attempt: TxnAttempt,
     after: LogTime,
     stores_values: bool,
+    may_write: bool,
     calls: FuturesUnordered<BoxFuture<'static, (GroupId, Vote)>>,
     /// The shards that may hold intents.
     asked: BTreeSet<GroupId>,
@@ -57,6 +58,7 @@ impl<'a> Prepares<'a> {
             attempt,
             after,
             stores_values: request.stores_values,
+            may_write: request.may_write,
             calls: FuturesUnordered::new(),
             asked: BTreeSet::new(),
             row_bytes: 0,
@@ -122,6 +124,7 @@ impl<'a> Prepares<'a> {
             after: self.after.0,
             holds_nothing,
             stores_values: self.stores_values,
+            may_write: self.may_write,
         };
         let env = self.node.env.clone();
         self.asked.insert(shard);

@@ -60,6 +60,7 @@ pub(super) struct Request {
     pub txn: Transaction,
     pub locks: Arc<LockSet>,
     pub stores_values: bool,
+    pub may_write: bool,
     /// When to stop trying for the keys. A Decide just before the deadline would leave the client
     /// with an unknown outcome instead of a definite failure.
     pub prepare_deadline: Instant,
@@ -80,6 +81,7 @@ impl Request {
         reply: Reply,
     ) -> Self {
         let stores_values = txn.program.needs_space();
+        let may_write = !txn.program.is_read_only();
         let remaining = txn.deadline.saturating_duration_since(Instant::now());
         let prepare_deadline = txn.deadline - DECIDE_RESERVE_MAX.min(remaining / 10);
         Self {
@@ -87,6 +89,7 @@ impl Request {
             locks,
             prepare_deadline,
             stores_values,
+            may_write,
             arrived_us,
             first_id: None,
             started: Instant::now(),

@@ -3,6 +3,7 @@
 use std::future::{pending, ready};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_proto::raft::v1::{
@@ -268,6 +269,13 @@ impl Replica for LocalReplica {
         let unknown = |_| Err(Failure::of(Reason::OutcomeUnknown, "the entry is not tracked"));
         result.map(move |result| result.unwrap_or_else(unknown)).boxed()
     }
+
+    // The simulated leader expires keys only in the background.
+    fn find_overdue(&self, _: Arc<LockSet>) -> BoxFuture<'_, Result<Vec<Bytes>, Failure>> {
+        ready(Ok(Vec::new())).boxed()
+    }
+
+    fn expire(&self, _: &[Bytes]) {}
 
     fn read_locked(
         &self,

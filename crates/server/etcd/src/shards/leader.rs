@@ -8,9 +8,11 @@ use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::keyspace::{check_mode_applied, over_quota};
 use quorate_router::led::LedShard;
+use quorate_router::overdue;
 use quorate_router::proposal::LocalProposal;
-use quorate_router::write::{propose_local, rejected};
+use quorate_router::write::{propose_behind, rejected};
 use quorate_state_machine::etcd::{Deferred, key_values};
+use quorate_state_machine::overdue::named_by;
 use quorate_state_machine::{CommandResponse, EtcdResponse, command};
 use tokio::time::Instant;
 
@@ -40,7 +42,13 @@ impl Leader<'_> {
         let mut command = command::etcd(command);
         command::upgrade_to(&mut command, node_ctx.map()?.cluster_version());
         let payload = command::encode(&mut command, shard.group.0, shard.epoch);
-        match propose_local(node_ctx, context, shard, LocalProposal::new(payload)).await? {
+        // Only the native API gives a key a deadline.
+        let due = match overdue::is_possible(node_ctx, shard).then(|| named_by(&command)).flatten()
+        {
+            Some(named) => overdue::find(node_ctx, context, shard, &named).await?,
+            None => Vec::new(),
+        };
+        match propose_behind(node_ctx, context, shard, LocalProposal::new(payload), &due).await? {
             Some((receipt, CommandResponse::Etcd(EtcdResponse(result)))) => {
                 let mut txn = *result?;
                 txn.header.get_or_insert_default().raft_term = receipt.term;

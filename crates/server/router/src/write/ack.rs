@@ -11,7 +11,7 @@ use quorate_state_machine::{CommandResponse, LogTime};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::proposal::{Proposed, propose_local};
+use super::proposal::{Proposed, propose_behind};
 use super::{ValidatedWrite, is_replay};
 use crate::context::RequestContext;
 use crate::node_context::NodeContext;
@@ -27,6 +27,8 @@ pub(super) struct LocalWrite<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) shard: &'a ReplicaHandle,
     pub(super) command: &'a ValidatedWrite,
+    /// The keys to expire first, if they are due.
+    pub(super) overdue: &'a [Bytes],
 }
 
 impl LocalWrite<'_> {
@@ -43,9 +45,10 @@ impl LocalWrite<'_> {
     }
 
     fn submit(&self, payload: Bytes, ack: AckPolicy) -> impl Future<Output = Proposed> {
-        let Self { node_ctx, context, shard, command } = *self;
+        let Self { node_ctx, context, shard, command, overdue } = *self;
         let (write, after) = (command.write_key(), LogTime(command.options.after));
-        propose_local(node_ctx, context, shard, LocalProposal { payload, write, ack, after })
+        let proposal = LocalProposal { payload, write, ack, after };
+        propose_behind(node_ctx, context, shard, proposal, overdue)
     }
 
     async fn propose_early(&self, payload: Bytes, settings: &KeyspaceSettings) -> Proposed {
@@ -78,7 +81,7 @@ impl LocalWrite<'_> {
     }
 
     async fn propose_to_all(&self, payload: Bytes) -> Proposed {
-        let Self { node_ctx, context, shard, command } = *self;
+        let Self { node_ctx, context, shard, command, .. } = *self;
         let proposed = match self.replicate(payload.clone(), false).await {
             // Rejecting the retry of an applied write would hide its outcome.
             Err(failure)

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_multiraft::{CancelFlag, Proposal, ReplicaHandle};
 use quorate_proto::v1::{AckLevel, Failure, ReadLevel, Reason, Receipt};
 use quorate_raft::{GroupId, LogId};
@@ -13,6 +14,7 @@ use crate::context::RequestContext;
 use crate::metrics::ShedReason;
 use crate::node_context::{NodeContext, duration};
 use crate::outcome::retry_after;
+use crate::overdue;
 use crate::peers;
 use crate::proposal::{Acknowledged, LocalProposal, unknown};
 
@@ -59,11 +61,25 @@ async fn wait_for_queue(
 ///
 /// # Errors
 /// The failure's outcome says whether the command may have been applied.
-pub async fn propose_local(
+pub fn propose_local(
     node_ctx: &NodeContext,
     context: &RequestContext,
     shard: &ReplicaHandle,
     proposal: LocalProposal,
+) -> impl Future<Output = Result<Option<(Receipt, CommandResponse)>, Failure>> {
+    propose_behind(node_ctx, context, shard, proposal, &[])
+}
+
+/// Like [`propose_local`], directly behind the expiry of the keys from [`overdue::find`].
+///
+/// # Errors
+/// As [`propose_local`].
+pub async fn propose_behind(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: &ReplicaHandle,
+    proposal: LocalProposal,
+    overdue_keys: &[Bytes],
 ) -> Result<Option<(Receipt, CommandResponse)>, Failure> {
     let (started, is_repeatable) = (Instant::now(), proposal.write.is_some());
     // Dropping this future, as a disconnecting client does, cancels the proposal.
@@ -74,6 +90,7 @@ pub async fn propose_local(
         0 => None,
         group => Some(node_ctx.wait_for_room(GroupId(group), bytes, until).await?),
     };
+    overdue::expire(node_ctx, shard, overdue_keys);
     let (proposal, mut receiver) = proposal.bind(shard.group, cancel_guard.0.clone());
     if let Err(proposal) = node_ctx.engine.propose(proposal) {
         Box::pin(wait_for_queue(node_ctx, proposal, until)).await?;

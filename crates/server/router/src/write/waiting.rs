@@ -1,12 +1,14 @@
 //! The leader's path for a write that may have to wait: for intents on its keys, for the ceiling of
-//! log time, or for the clocks that its TTL needs.
+//! log time, for the clocks that its TTL needs, or for the search for its overdue keys.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::LockSet;
 use quorate_proto::v1::{Failure, KeyspaceSettings, Reason};
 use quorate_state_machine::command::needs_clock;
+use quorate_state_machine::overdue::named_by;
 use quorate_state_machine::{CommandResponse, Conflict, LogTime, Rejection};
 use quorate_txn::{WaitKind, WaitTicket, key_locks};
 use tokio::time::Instant;
@@ -18,7 +20,7 @@ use super::validated::ValidatedWrite;
 use crate::context::RequestContext;
 use crate::intents::{RESPONSE_MARGIN, WaitEnd, key_locked, wait_deadline, wait_for_holder};
 use crate::node_context::NodeContext;
-use crate::time;
+use crate::{overdue, time};
 
 /// How long after its arrival a pipelined write may wait for intents. It holds up its stream's
 /// later writes to the shard.
@@ -34,6 +36,7 @@ pub(super) fn may_wait(
         || write.was_blocked()
         || needs_clock(&write.command)
         || !time::is_within_ceiling(node_ctx, LogTime(write.options.after))
+        || overdue::is_possible(node_ctx, shard)
 }
 
 /// Checks that a write which apply has rejected for `conflict` may be proposed again. In a Pipeline
@@ -94,12 +97,13 @@ impl<'a> WaitingWrite<'a> {
             if !self.wait_until_free(command).await? {
                 return Ok(None);
             }
+            let overdue = self.find_overdue(command).await?;
             // Read after the wait, which must not shorten the TTL.
             if needs_clock(&command.command) {
                 command.command.clock_ms = time::ttl_clock(node_ctx, context, shard).await?;
             }
             let payload = command.encode(shard.group, shard.epoch, cluster_version);
-            let write = LocalWrite { node_ctx, context, shard, command };
+            let write = LocalWrite { node_ctx, context, shard, command, overdue: &overdue };
             match write.propose(payload, settings).await? {
                 Some((_, CommandResponse::Rejected(Rejection::KeyLocked(conflict)))) => {
                     check_may_repeat(context, shard, &conflict)?;
@@ -107,6 +111,14 @@ impl<'a> WaitingWrite<'a> {
                 }
                 proposed => return Ok(proposed),
             }
+        }
+    }
+
+    async fn find_overdue(&self, write: &ValidatedWrite) -> Result<Vec<Bytes>, Failure> {
+        let Self { node_ctx, context, shard, .. } = *self;
+        match overdue::is_possible(node_ctx, shard).then(|| named_by(&write.command)).flatten() {
+            Some(named) => overdue::find(node_ctx, context, shard, &named).await,
+            None => Ok(Vec::new()),
         }
     }
 

@@ -48,11 +48,11 @@ impl KeyExpiry {
 
     /// Returns when to call this again, or `None` if no shard has a deadline.
     pub fn start_due(&mut self, passes: &mut Passes) -> Option<Duration> {
-        let DataContext { node_ctx, metrics, .. } = &*self.ctx;
+        let node_ctx = &self.ctx.node_ctx;
         let now_ms = clock_ms(node_ctx);
         while let Some(group) = self.timers.pop_due(now_ms) {
             let Some(led) = LedShard::find(node_ctx, group) else { continue };
-            let pass = ExpiryPass::new(led.clone(), self.pacer.clone(), metrics.clone());
+            let pass = ExpiryPass::new(led.clone(), self.pacer.clone());
             self.overdue.insert(group, pass.oldest_due.clone());
             passes.start(Job::KeyExpiry, &led, async move {
                 pass.run().await;

@@ -14,8 +14,9 @@ use quorate_proto::v1::{
 };
 use quorate_router::Store;
 use quorate_router::context::RequestContext;
-use quorate_router::led::LedShard;
+use quorate_router::led::{LedShard, clock_ms};
 use quorate_router::node_context::duration;
+use quorate_router::overdue;
 use quorate_router::write::{WriteCommand, WriteGuards, WriteOutput};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
@@ -44,11 +45,14 @@ impl LockCall<'_> {
         let is_first = |state: &LockState| state.queue.is_first(lease, Instant::now());
         let mut waiter =
             Waiter::new(self.waits.subscribe(self.led, &request.key), lease, self.counts);
+        let mut has_met_overdue = false;
         loop {
             // Only the response needs a quorum, so a long queue costs little.
-            let (revision, holder) = self.peek(&waiter.lock, &request.key).await?;
+            let (revision, holder, is_overdue) = self.peek(&waiter.lock, &request.key).await?;
             let may_take = !waits || is_first(&waiter.lock.state.borrow());
-            if revision == 0 && may_take {
+            // The write expires an overdue key. If it cannot, the sweeper ends the wait.
+            if may_take && (revision == 0 || is_overdue && !has_met_overdue) {
+                has_met_overdue |= is_overdue;
                 let Some(taken) = self.take(&request).await? else { continue };
                 waiter.lock.report(revision_of(&taken));
                 return Ok(taken);
@@ -87,13 +91,22 @@ impl LockCall<'_> {
         end_of_wait(wait.and_then(non_negative).unwrap_or_default()).min(self.context.deadline)
     }
 
-    /// Returns the revision and the lease of the key as this replica has applied it.
-    async fn peek(&self, lock: &Subscription, key: &[u8]) -> Result<(u64, Option<u64>), Failure> {
+    /// Returns the revision and the lease of the key as this replica has applied it, and whether a
+    /// write would expire it.
+    async fn peek(
+        &self,
+        lock: &Subscription,
+        key: &[u8],
+    ) -> Result<(u64, Option<u64>, bool), Failure> {
         self.led.check_led()?;
         let record = applied_record(self.led, self.context, key).await?;
+        let LedShard { node_ctx, shard, .. } = self.led;
+        let deadline = record.as_ref().and_then(|it| it.expiry);
+        let is_overdue = deadline.is_some_and(|it| it <= clock_ms(node_ctx))
+            && overdue::is_possible(node_ctx, shard);
         let (revision, lease) = record.map_or((0, None), |it| (it.revision, it.lease));
         lock.report(revision);
-        Ok((revision, lease))
+        Ok((revision, lease, is_overdue))
     }
 
     /// Reads the holder as it was at some moment after `since`. After a wait, a heartbeat has
