@@ -17,6 +17,7 @@ mod leases;
 mod map;
 mod model;
 mod modes;
+mod overdue;
 mod random_history;
 mod random_logs;
 mod reshard;

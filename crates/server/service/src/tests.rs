@@ -7,6 +7,7 @@ mod intents;
 mod keyspaces;
 mod leader_search;
 mod multi_get;
+mod overdue;
 mod pages;
 mod paths;
 mod pipeline;

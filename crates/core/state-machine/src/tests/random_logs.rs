@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use quorate_proto::raft::v1::command::Action;
+use quorate_proto::raft::v1::{Command, command::Action};
 
 use super::{
-    build::{SMALL, Shard, Step, lane_log, lane_span, log},
+    build::{OWNERSHIP, SMALL, Shard, Step, lane_log, lane_span, log},
     build_history::record,
     build_txn::txn_log,
     model::{Model, history::History, transactions::locked_by},
+    overdue::verdict,
 };
 use crate::{CommandResponse, LogTime, Rejection};
 
@@ -25,12 +26,32 @@ fn without_message(response: CommandResponse) -> CommandResponse {
     }
 }
 
-fn run(mut shard: Shard, steps: &[Step]) -> Result<(), TestCaseError> {
+fn run(shard: Shard, steps: &[Step]) -> Result<(), TestCaseError> {
+    run_judged(shard, steps, &[])
+}
+
+/// `leaders` has the expiry clock of each step's leader, and whether its memory is cold.
+fn run_judged(
+    mut shard: Shard,
+    steps: &[Step],
+    leaders: &[(u64, bool)],
+) -> Result<(), TestCaseError> {
     let mut model = Model::new(SMALL);
     let mut history = History::default();
-    for step in steps {
+    for (at, step) in steps.iter().enumerate() {
         shard.now_ms += step.after_ms;
         let Some(command) = &step.command else { continue };
+        if let Some(&(clock_ms, is_cold)) = leaders.get(at) {
+            for tick in verdict(&shard, command, clock_ms, is_cold) {
+                let (before, shard_epoch) = (shard.records(), OWNERSHIP.shard_epoch);
+                let tick = Command { shard: OWNERSHIP.shard, shard_epoch, ..tick };
+                shard.now_ms -= 1;
+                shard.apply(&tick);
+                history.observe(&before, &tick, &shard);
+                shard.now_ms += 1;
+            }
+            model.expire_overdue(command, clock_ms);
+        }
         let before = shard.watermark().history.recording.then(|| shard.records());
         let response = without_message(shard.apply(command));
         (model.index, model.now_ms) = (shard.index, shard.now_ms);
@@ -90,6 +111,17 @@ proptest! {
             order_times(&mut steps, shard.now_ms);
         }
         run(shard, &steps)?;
+    }
+
+    #[test]
+    fn writes_that_expire_overdue_keys_match_the_model(
+        mut steps in txn_log(80),
+        leaders in prop::collection::vec((998..1_004u64, any::<bool>()), 80),
+    ) {
+        let mut shard = Shard::new(SMALL);
+        shard.accepts(record(true, 1));
+        order_times(&mut steps, shard.now_ms);
+        run_judged(shard, &steps, &leaders)?;
     }
 
     #[test]

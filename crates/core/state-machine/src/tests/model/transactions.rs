@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_proto::raft::v1::{
-    CommandOperation, Decide, LockSet, Prepare, Tick, TxnWrite, command::Action,
+    Command, CommandOperation, Decide, LockSet, Prepare, Tick, TxnWrite, command::Action,
     command_operation::Kind,
 };
 use quorate_proto::v1::Program;
@@ -27,6 +27,12 @@ impl Access {
     fn range(start: &[u8], end: &[u8], writes: bool) -> Self {
         let end = if end.is_empty() { vec![0xff] } else { end.to_vec() };
         Self { start: start.to_vec(), end, writes }
+    }
+
+    fn of_operations(operations: &[CommandOperation]) -> Vec<Self> {
+        let writes =
+            |it: &CommandOperation| !matches!(it.kind, Some(Kind::Get(_) | Kind::Check(_)));
+        operations.iter().map(|it| Self::key(&it.key, writes(it))).collect()
     }
 
     fn of_locks(locks: &LockSet) -> Vec<Self> {
@@ -56,10 +62,7 @@ impl Model {
     pub(super) fn run(&mut self, action: &Action) -> Result<CommandResponse, Rejection> {
         match action {
             Action::Write(write) => {
-                let access = |it: &CommandOperation| {
-                    Access::key(&it.key, !matches!(it.kind, Some(Kind::Get(_) | Kind::Check(_))))
-                };
-                self.check_free(&write.operations.iter().map(access).collect::<Vec<_>>(), &[])?;
+                self.check_free(&Access::of_operations(&write.operations), &[])?;
                 Ok(self.write(&write.operations))
             }
             Action::Cancel(_) => Ok(CommandResponse::Cancelled),
@@ -75,6 +78,23 @@ impl Model {
             Action::Tick(tick) => Ok(self.tick(tick)),
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Removes the free keys that are due, if `command` names them and writes anything.
+    pub fn expire_overdue(&mut self, command: &Command, clock_ms: u64) {
+        let named = match command.action.as_ref().unwrap() {
+            Action::Write(write) => Access::of_operations(&write.operations),
+            Action::Txn(txn) => Access::of_locks(&txn.program.as_ref().unwrap().lock_set()),
+            _ => return,
+        };
+        if !named.iter().any(|it| it.writes) {
+            return;
+        }
+        let is_named = |key: &[u8]| named.iter().any(|it| it.conflicts(&Access::key(key, true)));
+        let keys = self.cells.keys().filter(|key| is_named(key));
+        let expire = keys.map(|key| Bytes::copy_from_slice(key)).collect();
+        self.clock_ms = clock_ms;
+        self.tick(&Tick { expire, ..Tick::default() });
     }
 
     /// The answer to a Decide whose attempt has a decision.
