@@ -1,6 +1,6 @@
 //! Leases and locks, and the options of the writes that a lock can guard.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -34,6 +34,14 @@ pub struct Granted {
     lease: quorate_client::Lease,
     client: Arc<Client>,
     is_for_lock: bool,
+    /// The name and the fence of the lock that it has acquired.
+    held: OnceLock<(Vec<u8>, u64)>,
+}
+
+/// Frees a lock whose lease is revoked. A write may have detached its key from that lease.
+async fn release(client: &Client, held: Option<(Vec<u8>, u64)>) -> quorate_client::Result<()> {
+    let Some((name, fence)) = held else { return Ok(()) };
+    client.release_lock(name, fence).await.map(drop)
 }
 
 #[pyclass(frozen, module = "quorate._native")]
@@ -49,7 +57,7 @@ pub async fn grant(
         true => client.lease_for_lock(ttl).await?,
         false => client.lease(ttl).await?,
     };
-    Ok(Lease(runtime.own(Granted { lease, client, is_for_lock })))
+    Ok(Lease(runtime.own(Granted { lease, client, is_for_lock, held: OnceLock::new() })))
 }
 
 #[pymethods]
@@ -81,24 +89,28 @@ impl Lease {
     }
 
     fn revoke(&self) -> Call {
-        let Granted { lease, client, is_for_lock } = &*self.0.value;
+        let Granted { lease, client, is_for_lock, held } = &*self.0.value;
         // A block can end after its client was closed, and others are waiting for its lock.
         let fallback = is_for_lock.then(|| {
             let keyspace = client.keyspace_name().to_owned();
             let (settings, id) =
                 (Settings { keyspace, ..lock(&self.0.runtime.settings).clone() }, lease.id());
+            let held = held.get().cloned();
             async move {
                 let client = settings.client()?;
                 settings.log_in(&client).await?;
-                Ok(client.revoke_lease(id).await?)
+                let revoked = client.revoke_lease(id).await?;
+                release(&client, held).await?;
+                Ok(revoked)
             }
         });
         // The request must outlast the last object that Python has of this client.
         let runtime = Arc::clone(&self.0.runtime);
         let request = |granted: Arc<Granted>| async move {
-            let revoked = granted.lease.revoke().await;
+            let revoked = granted.lease.revoke().await?;
+            release(&granted.client, granted.held.get().cloned()).await?;
             drop(runtime);
-            Ok(revoked?)
+            Ok(revoked)
         };
         self.0.call_or(request, fallback)
     }
@@ -106,9 +118,12 @@ impl Lease {
     fn acquire(&self, name: Data, value: Data, timeout: Option<Seconds>) -> Call {
         let runtime = Arc::clone(&self.0.runtime);
         self.0.call(Effect::Read, |granted| async move {
-            let Granted { lease, client, .. } = &*granted;
+            let Granted { lease, client, held, .. } = &*granted;
             let wait = timeout.map_or(Duration::MAX, |timeout| timeout.0);
             let lock = client.campaign(name.0, value.0, lease.id()).try_for(wait).await?;
+            if let Some(lock) = &lock {
+                held.get_or_init(|| (lock.name().to_vec(), lock.fence()));
+            }
             Ok(lock.map(|lock| Lock(Arc::new(runtime.own(lock)))))
         })
     }

@@ -62,6 +62,28 @@ def test_a_block_releases_its_lock_after_close(cluster: Cluster, db: Client) -> 
     assert db.holder("closed") is None
 
 
+def test_a_release_frees_a_key_that_has_left_its_lease(cluster: Cluster, db: Client) -> None:
+    with db.lock("detached"):
+        db.put("detached", "permanent")
+    assert db.holder("detached") is None
+    lock = db.lock("detached", timeout=0)
+    db.expire("detached", 3600)
+    lock.release()
+    assert db.holder("detached") is None
+    holder = quorate.connect(cluster.endpoints, timeout=PATIENCE)
+    with holder.lock("detached", timeout=0):
+        db.put("detached", "permanent")
+        holder.close()
+    assert db.holder("detached") is None
+
+
+def test_a_release_leaves_a_key_with_another_fence(db: Client) -> None:
+    with db.lock("succeeded"):
+        db.delete("succeeded")
+        db.put("succeeded", "another")
+    assert db.get("succeeded") == b"another"
+
+
 def test_close_does_not_interrupt_a_release(node: Cluster) -> None:
     async def main() -> None:
         db = await quorate.aio.connect(node.endpoints, timeout=PATIENCE)

@@ -117,7 +117,7 @@ class Lock:
         run(self._native.proclaim(value))
 
     def release(self) -> None:
-        """Frees the lock by revoking its lease."""
+        """Revokes its lease, and frees the lock unless its key now has another fence."""
         self._used = True
         self._lease.revoke()
 

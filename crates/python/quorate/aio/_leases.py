@@ -116,7 +116,7 @@ class Lock:
         await run(self._native.proclaim(value))
 
     async def release(self) -> None:
-        """Frees the lock by revoking its lease."""
+        """Revokes its lease, and frees the lock unless its key now has another fence."""
         self._used = True
         await self._lease.revoke()
 
