@@ -1,9 +1,9 @@
 //! Setting, keeping and removing the deadline of a key without replacing its value.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use quorate_client::{Client, Error, txn};
-use quorate_proto::v1::{ExpireRequest, PutRequest, Reason};
+use quorate_proto::v1::{ChangeCause, ExpireRequest, PutRequest, Reason};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::{failure, key_in};
 use quorate_tests::{Cluster, ClusterOptions, until_async};
@@ -61,6 +61,53 @@ async fn kvctl_and_transactions_set_keep_and_remove_deadlines() {
     assert_eq!((row.revision, row.expires_at_ms), (revision, read.expires_at_ms));
     assert_eq!(row.value, large);
     assert_eq!(stored(&client, &a).await.1, Some(60));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_do_not_wait_for_a_backlog_of_expiries() {
+    let cluster = Cluster::start(ClusterOptions::of(1, 2, &["--expiry-rate", "100"])).await;
+    let (client, ttl) = (cluster.client(), Duration::from_secs(2));
+    for shard in [1, 2] {
+        let keys = (0..3_000).map(|it| key_in(shard, 2, &format!("backlog-{it}")));
+        keys.fold(client.batch(), |batch, key| batch.put_with_ttl(key, "", ttl)).await.unwrap();
+    }
+    let [session, cart, lock] = ["session", "cart", "lock"].map(|name| key_in(1, 2, name));
+    let [counter, last] = ["counter", "last"].map(|name| key_in(2, 2, name));
+    for key in [&session, &cart, &lock, &counter, &last] {
+        client.put(key.clone(), "7").ttl(ttl).await.unwrap();
+    }
+    let mut watcher = client.watch().key(cart.clone()).await.unwrap();
+    let due = Duration::from_millis(client.get(last.clone()).await.unwrap().expires_at_ms + 1);
+    until_async("the deadlines have passed", TIMEOUT, || async {
+        (SystemTime::now() > SystemTime::UNIX_EPOCH + due).then_some(())
+    })
+    .await;
+
+    assert!(!client.expire(session.clone(), HOUR).await.unwrap().found);
+    let both = client.txn().then(txn::put(cart.clone(), "new").ttl(HOUR).keep_ttl());
+    both.then(txn::increment(counter.clone(), 1)).await.unwrap();
+    assert_eq!(stored(&client, &cart).await, ("new".to_owned(), Some(60)));
+    assert_eq!(stored(&client, &counter).await, ("1".to_owned(), None));
+    for cause in [ChangeCause::Ttl, ChangeCause::Write] {
+        assert_eq!(watcher.next().await.unwrap().unwrap().cause(), cause);
+    }
+    let lease = client.lease(MINUTE).await.unwrap();
+    assert!(client.lock(lock, lease.id()).try_for(Duration::ZERO).await.unwrap().is_some());
+
+    let read = client.txn().then(txn::get(session)).then(txn::get(last.clone()));
+    read.await.unwrap();
+    assert!(client.get(last).await.unwrap().found, "reads leave a key to the backlog");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_release_frees_a_lock_that_has_lost_its_lease() {
+    let cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
+    let client = cluster.client();
+    let lease = client.lease(MINUTE).await.unwrap();
+    let lock = client.lock("lock", lease.id()).await.unwrap();
+    client.put("lock", "detached").ttl(HOUR).await.unwrap();
+    assert!(lock.release().await.unwrap());
+    assert!(!client.get("lock").await.unwrap().found);
 }
 
 #[tokio::test(flavor = "multi_thread")]
