@@ -9,7 +9,7 @@ use crate::etcdserverpb::request_op::Request;
 use crate::etcdserverpb::{RequestOp, TxnRequest};
 
 pub use error::EtcdError;
-pub use revisions::{EXACT_REVISIONS, revision_at_time, revisions_in};
+pub use revisions::{EXACT_REVISIONS, revision_at_time, revision_by_clock, revisions_in};
 
 /// The encoded `FileDescriptorSet` of the etcd API.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"));

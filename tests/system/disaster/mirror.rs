@@ -7,6 +7,7 @@ mod faults;
 mod kills;
 mod redirect;
 mod replication;
+mod sequences;
 mod users;
 
 use std::sync::Arc;

@@ -218,6 +218,31 @@ async fn backups_and_mirrors_notice_a_recovery() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
+async fn a_promotion_exceeds_a_recovery_that_its_mirror_never_saw() {
+    let (mut cluster, other) = tokio::join!(start(), small_cluster());
+    let at = location(&cluster);
+    // After a restore, the revisions are near the clock, and so near the standby's.
+    kvctl(&cluster, "-k hurt put kept 1");
+    kvctl(&cluster, &format!("backup create --keyspaces hurt {at} --timeout 60s"));
+    kvctl(&cluster, "keyspace drop hurt --yes");
+    kvctl(&cluster, &format!("backup restore {at}"));
+    let run = format!("mirror run hurt --ignore-placement --from {}", cluster.endpoints());
+    spawn(&other, &run).line(&["hurt: following"]);
+    settle(&cluster).await;
+
+    let put = async |client: quorate_client::Client| {
+        client.keyspace("hurt").put("new", "1").timeout(TIMEOUT).await.unwrap().revision
+    };
+    let lost = put(cluster.client_of(&[2])).await;
+    recover(&mut cluster, "writes after 20").await;
+    let recovered = put(cluster.client_of(&[2])).await;
+    kvctl(&other, "mirror promote hurt");
+    let promoted = put(other.client()).await;
+    assert!(lost < recovered && recovered < promoted, "{lost}, {recovered}, {promoted}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn a_recovery_waits_for_cluster_version_6() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
     cluster.start_node_with(1, &["--feature-level", "5"]);

@@ -128,7 +128,9 @@ async fn restores_keep_14_digits_beside_a_keyspace_that_has_16() {
         kvctl(&cluster, &format!("backup restore {backups}"), 0);
         wait_serving(node).await;
         last = write(node, put("a", "2")).await;
-        assert!((lost + (1 << 27)..FIFTEEN_DIGITS).contains(&last), "{last} after {lost}");
+        // The second restore is ahead of the first only by the time between them.
+        let gap = if round == 0 { 1 << 27 } else { 1_000 };
+        assert!((lost + gap..FIFTEEN_DIGITS).contains(&last), "{last} after {lost}");
         let plain = cluster.client().keyspace("plain").put("a", "1").await.unwrap().revision;
         assert!(plain.cast_signed() > FIFTEEN_DIGITS, "{plain}");
     }

@@ -27,7 +27,10 @@ pub use importer::{Importer, Leased, LeasedKeys};
 pub use quorate_proto::span::KeyRange;
 pub use rate::RateLimit;
 pub use revision::restore_min_revision;
-pub(crate) use revision::{etcd_restore_min_revision, max_revision_of, mirror_min_revision};
+pub(crate) use revision::{
+    RevisionRule, etcd_restore_min_revision, max_revision_of, mirror_min_revision,
+    promotion_min_revision, quick_promotion_min_revision,
+};
 pub use scan::Scan;
 pub use source::Source;
 pub use window::Window;

@@ -14,12 +14,13 @@ pub mod kept;
 
 use std::collections::BTreeSet;
 
-use quorate_proto::etcd::{revision_at_time, revisions_in};
+use quorate_proto::etcd::{revision_at_time, revision_by_clock, revisions_in};
 use quorate_proto::map::voters;
 use quorate_proto::raft::v1::{HeldReplica, SurvivingLog};
 use quorate_proto::v1::{
-    ClusterMap, Failure, KeyspaceMode, MapKeptCopy, MapNode, MapNodeState, MapRecovery, MapReplica,
-    MapReplicaRole, MapShard, MapShardState, RecoverShardsRequest, ShardRecovery,
+    ClusterMap, Failure, KeyspaceMode, MapKeptCopy, MapKeyspace, MapNode, MapNodeState,
+    MapRecovery, MapReplica, MapReplicaRole, MapShard, MapShardState, RecoverShardsRequest,
+    ShardRecovery,
 };
 use quorate_proto::version::KEPT_COPY_LEVEL;
 
@@ -269,11 +270,7 @@ fn begin(map: &mut ClusterMap, mut shard: MapShard, voter: MapReplica, source: S
             keyspace.standby_epoch = keyspace.mode_epoch;
         }
     }
-    let known = log.last_index.max(revision_reached(map, &shard));
-    let revision = match keyspace.etcd {
-        true => next_etcd_revision(known, log.log_time.max(keyspace.created), now),
-        false => next_revision(known, now),
-    };
+    let revision = revision_after_loss(&keyspace, revision_reached(map, &shard), &log, now);
     shard.recovery = Some(MapRecovery {
         // A later leader may have replaced the entries above the commit index.
         lost_from: shard.recovery.iter().map(|it| it.lost_from).fold(log.commit + 1, u64::min),
@@ -308,6 +305,27 @@ fn free_node(map: &ClusterMap, reports: &NodeReports, shard: &MapShard) -> Resul
 fn new_replica(map: &mut ClusterMap, node_id: u64) -> MapReplica {
     map.next_replica_id += 1;
     MapReplica { replica_id: map.next_replica_id - 1, node_id, ..MapReplica::default() }
+}
+
+/// Returns the revision after which a shard continues from `log` at the log time `now`. `reached`
+/// is the highest revision that the map attributes to the shard.
+#[must_use]
+pub fn revision_after_loss(
+    keyspace: &MapKeyspace,
+    reached: u64,
+    log: &SurvivingLog,
+    now: u64,
+) -> u64 {
+    let known = log.last_index.max(reached);
+    let with_margin = match keyspace.etcd {
+        true => next_etcd_revision(known, log.log_time.max(keyspace.created), now),
+        false => next_revision(known, now),
+    };
+    // An empty or older log does not say when the shard was at `known`.
+    let seen = if log.last_index >= reached && log.log_time != 0 { log.log_time } else { now };
+    // A later restore or promotion starts at the clock, and may not know of this recovery.
+    revision_by_clock(keyspace.etcd, known, (seen >> 16) * 1_000, (now >> 16) * 1_000)
+        .map_or(with_margin, |clock| clock.min(with_margin))
 }
 
 /// Returns a revision above all that can have followed `known`. Restores rely on revisions that

@@ -28,8 +28,8 @@ pub async fn run(context: &mut Context, command: MirrorCommand) -> Result<Exit> 
         }
         MirrorCommand::Status { keyspaces } => status(context, keyspaces).await,
         MirrorCommand::Switchover { source, abort } => switchover(context, source, abort).await,
-        MirrorCommand::Promote { keyspaces, accept_inconsistent } => {
-            promote(context, keyspaces, accept_inconsistent).await
+        MirrorCommand::Promote { keyspaces, accept_inconsistent, skip_rebuild } => {
+            promote(context, keyspaces, accept_inconsistent, skip_rebuild).await
         }
     }
 }
@@ -64,10 +64,12 @@ async fn promote(
     context: &mut Context,
     keyspaces: Vec<String>,
     inconsistent: bool,
+    skip_rebuild: bool,
 ) -> Result<Exit> {
     let standby = standby(context, REQUEST_TIMEOUT);
     let keyspaces = selection(&context.global, keyspaces);
-    let work = Box::pin(quorate_backup::mirror::promote(&standby, &keyspaces, inconsistent));
+    let work =
+        Box::pin(quorate_backup::mirror::promote(&standby, &keyspaces, inconsistent, skip_rebuild));
     let promotions = interruptible(context, work).await.map_err(|failure| match failure.exit {
         Exit::Usage | Exit::Refused => failure,
         _ => advise(failure, "The promotion may be incomplete; repeat the command"),

@@ -58,8 +58,9 @@ async fn a_round_trip_loses_no_write_and_repeats_no_revision() {
     bank.advance();
     bank.close(&a.client()).await;
     assert_balanced(&snapshot(&a.client(), &kvctl_json(&a, "cut")["time"]).await);
+    assert!(first.0 + (1 << 30) < second.0);
     for (old, new) in [(&first, &second), (&second, &third)] {
-        assert!(old.0 + (1 << 30) < new.0 && old.1 < new.1 && old.2 < new.2);
+        assert!(old.0 < new.0 && old.1 < new.1 && old.2 < new.2);
     }
 }
 
@@ -242,6 +243,8 @@ async fn keys_expire_only_on_the_active_side() {
     old.put("later", "").ttl(Duration::from_secs(3)).await.unwrap();
     expired(&old, "later").await;
     assert!(new.get("long").await.unwrap().found);
-    kvctl(&standby, "mirror promote");
+    let before = definition(&new).await.min_revision;
+    kvctl(&standby, "mirror promote --skip-rebuild");
+    assert_eq!(definition(&new).await.min_revision, before);
     expired(&new, "long").await;
 }

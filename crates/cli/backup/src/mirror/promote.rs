@@ -11,7 +11,9 @@ use crate::error::{Error, Result};
 use crate::mirror::site::{Site, Target, demote, enter, names};
 use crate::mirror::status::{obstacle, select};
 use crate::mirror::{leases, rewind};
-use crate::transfer::Cluster;
+use crate::transfer::{
+    Cluster, RevisionRule, promotion_min_revision, quick_promotion_min_revision,
+};
 
 /// A keyspace that has been promoted, by this command or an earlier one.
 #[derive(Debug)]
@@ -32,6 +34,9 @@ pub struct Promotion {
 
 /// Promotes the named keyspaces, or else all standbys, in one step.
 ///
+/// Their shards are rebuilt to raise their revisions. With `skip_rebuild`, the caller vouches that
+/// the source has not been restored or recovered since the checkpoint.
+///
 /// # Errors
 /// [`Error::Refused`] if one has no consistent state and `accept_inconsistent` is false; all then
 /// remain standbys. After any other error, call it again.
@@ -39,6 +44,7 @@ pub async fn promote(
     standby: &Cluster,
     keyspaces: &[String],
     accept_inconsistent: bool,
+    skip_rebuild: bool,
 ) -> Result<Vec<Promotion>> {
     let site = Site::open(standby).await.map_err(Error::of_standby)?;
     let survey = site.survey().await.map_err(Error::of_standby)?;
@@ -63,8 +69,10 @@ pub async fn promote(
             return Err(inconsistent(name, obstacle));
         }
     }
+    let rule: RevisionRule =
+        if skip_rebuild { quick_promotion_min_revision } else { promotion_min_revision };
     let mut promotions =
-        activate(&site, targets, KeyspaceMode::Active, accept_inconsistent).await?;
+        activate(&site, targets, KeyspaceMode::Active, accept_inconsistent, rule).await?;
     for promotion in &mut promotions {
         let target = survey.find(&promotion.keyspace);
         promotion.omitted = target.map(|it| survey.omissions(it)).unwrap_or_default();
@@ -92,10 +100,13 @@ pub(crate) async fn activate(
     targets: Vec<Target>,
     mode: KeyspaceMode,
     accept_inconsistent: bool,
+    rule: RevisionRule,
 ) -> Result<Vec<Promotion>> {
     let (mut targets, promoted): (Vec<_>, Vec<_>) =
         targets.into_iter().partition(Target::is_passive);
     let mut reverted = revert(site, &mut targets, accept_inconsistent).await?.into_iter();
+    let raised = site.raise_revisions(&mut targets, KeyspaceMode::Promoting, rule).await;
+    raised.map_err(Error::of_standby)?;
     targets.extend(promoted);
 
     // Setting the mode again waits for the shards that an interrupted promotion did not wait for.
@@ -151,7 +162,5 @@ async fn revert(
         counts.push((reverted, leased));
     }
     site.record(&mut *targets).await.map_err(failed)?;
-    // Needed only if a switchover or a mirror's first start was interrupted.
-    site.raise_revisions(targets, KeyspaceMode::Promoting).await.map_err(failed)?;
     Ok(counts)
 }

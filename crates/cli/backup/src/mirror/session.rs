@@ -21,7 +21,7 @@ use crate::mirror::link::{Link, Phase};
 use crate::mirror::plan::{Sites, exclusion, is_restoring};
 use crate::mirror::site::{Survey, names};
 use crate::mirror::slice::Slicer;
-use crate::transfer::{Error as TransferError, max_revision_of};
+use crate::transfer::{Error as TransferError, max_revision_of, mirror_min_revision};
 
 /// How often the holds move. Each move changes the cluster map.
 const HOLD_INTERVAL: Duration = Duration::from_secs(60);
@@ -212,16 +212,17 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Keeps the standby's revisions above the source's, so that a promotion need not rebuild it.
+    /// Keeps the standby's revisions above the source's, so that a switchover need not rebuild it.
     async fn raise_revisions(&mut self, cut: &CutKeyspacesResponse) -> Result<()> {
         let standby = &self.sites.standby;
         let mut low = Vec::new();
         for link in &mut self.links {
             link.target.checkpoint.source_revision = max_revision_of(cut, &link.source);
-            low.extend(link.target.needed_revision().map(|_| link));
+            low.extend(link.target.needed_revision(mirror_min_revision).map(|_| link));
         }
         let targets = low.iter_mut().map(|link| &mut link.target);
-        standby.raise_revisions(targets, KeyspaceMode::Standby).await.map_err(Error::of_standby)?;
+        let raised = standby.raise_revisions(targets, KeyspaceMode::Standby, mirror_min_revision);
+        raised.await.map_err(Error::of_standby)?;
         low.into_iter().for_each(|link| link.importer = standby.importer(&link.target));
         Ok(())
     }

@@ -11,7 +11,7 @@ use quorate_client::api::{
 use quorate_client::keyspace::{MIRROR_HOLD_PREFIX, STANDBY_HOLD};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::transfer::{Cluster, Error, Importer, LeasedKeys, Result, Source, mirror_min_revision};
+use crate::transfer::{Cluster, Error, Importer, LeasedKeys, Result, RevisionRule, Source};
 
 /// A standby must stay promotable however long its mirror is down.
 pub(crate) const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -69,8 +69,8 @@ impl Target {
     }
 
     /// Returns a new `min_revision`, unless the current one is far enough above the source's.
-    pub fn needed_revision(&self) -> Option<u64> {
-        mirror_min_revision(&self.keyspace, self.checkpoint.source_revision, SystemTime::now())
+    pub fn needed_revision(&self, rule: RevisionRule) -> Option<u64> {
+        rule(&self.keyspace, self.checkpoint.source_revision, SystemTime::now())
     }
 }
 
@@ -184,10 +184,11 @@ impl Site {
         &self,
         targets: impl IntoIterator<Item = &'a mut Target>,
         mode: KeyspaceMode,
+        rule: RevisionRule,
     ) -> Result<()> {
         let (mut request, mut low) = (enter(mode), Vec::new());
         for target in targets {
-            let Some(min_revision) = target.needed_revision() else { continue };
+            let Some(min_revision) = target.needed_revision(rule) else { continue };
             if target.keyspace.etcd {
                 // It must not get the higher revisions of the others.
                 let own = SetModeRequest { min_revision, ..enter(mode) };

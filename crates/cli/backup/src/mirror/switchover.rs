@@ -27,7 +27,7 @@ use crate::mirror::promote::{Promotion, activate};
 use crate::mirror::session::{Session, Step};
 use crate::mirror::site::{Site, Target, demote, enter, names};
 use crate::mirror::users::Users;
-use crate::transfer::max_revision_of;
+use crate::transfer::{max_revision_of, mirror_min_revision};
 
 /// A mirror that is starting at the same moment can fence an attempt.
 const ATTEMPTS: u32 = 3;
@@ -266,7 +266,7 @@ impl<'a> Switchover<'a> {
         for (has_hold, mode) in [(true, KeyspaceMode::Active), (false, KeyspaceMode::ReadOnly)] {
             let pairs = old.iter().zip(&new).filter(|(old, _)| old.has_standby_hold() == has_hold);
             let targets = pairs.map(|(_, new)| new.clone()).collect();
-            promotions.extend(activate(standby, targets, mode, false).await?);
+            promotions.extend(activate(standby, targets, mode, false, mirror_min_revision).await?);
         }
 
         self.stage = Stage::Promoted;
@@ -435,7 +435,7 @@ async fn catch_up(session: &mut Session<'_>) -> Result<()> {
 /// Performs step 5.
 async fn clean_up(site: &Site, targets: &mut [Target]) -> crate::transfer::Result<()> {
     site.take_over(targets, enter(KeyspaceMode::Standby)).await?;
-    site.raise_revisions(&mut *targets, KeyspaceMode::Standby).await?;
+    site.raise_revisions(&mut *targets, KeyspaceMode::Standby, mirror_min_revision).await?;
     for target in &mut *targets {
         target.checkpoint.switchover_time = 0;
     }

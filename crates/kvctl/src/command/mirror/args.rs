@@ -55,6 +55,10 @@ pub enum MirrorCommand {
         /// Also promote a keyspace in a state that the source may never have had
         #[arg(long)]
         accept_inconsistent: bool,
+        /// Do not copy the shards to raise their revisions; safe only if the source was not
+        /// restored or recovered after the mirror's last checkpoint
+        #[arg(long)]
+        skip_rebuild: bool,
     },
 }
 
