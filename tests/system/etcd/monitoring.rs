@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use quorate_client::api::{KeyspaceMode, SetModeRequest};
 use quorate_proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate_proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
@@ -94,6 +95,60 @@ async fn dead_nodes_stay_members_and_a_lost_leader_shows() {
     });
     let members = listed.await.into_inner().members;
     assert_eq!(Vec::from_iter(members.into_iter().map(|it| it.client_ur_ls)), all);
+}
+
+async fn set_mode(cluster: &Cluster, mode: KeyspaceMode) {
+    let client = cluster.client();
+    let keyspace = client.describe_keyspace(KEYSPACE).await.unwrap().keyspace.unwrap();
+    let keyspaces = vec![keyspace.version()];
+    let request = SetModeRequest { keyspaces, mode: mode.into(), ..Default::default() };
+    client.set_mode(request).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_or_an_import_is_live_but_neither_healthy_nor_ready() {
+    let mut cluster = prepare(1, &[]);
+    cluster.start_all().await;
+    let assert_live = || {
+        for path in ["/livez", "/health?serializable=true"] {
+            assert_eq!(page(&cluster, 1, path).0, 200, "{path}");
+        }
+        assert_eq!(cluster.page(1, "/readyz").0, 200);
+    };
+    wait_for_page(&cluster, 1, "/health", 503, "BAD_KEYSPACE");
+    assert_live();
+    kvctl(&cluster, &format!("keyspace create {KEYSPACE} --etcd"), 0);
+
+    set_mode(&cluster, KeyspaceMode::Restoring).await;
+    wait_for_page(&cluster, 1, "/health", 503, "WRONG_MODE");
+    wait_for_page(&cluster, 1, "/readyz", 503, "[-]serializable_read failed");
+    assert_live();
+
+    set_mode(&cluster, KeyspaceMode::Standby).await;
+    wait_for_page(&cluster, 1, "/health", 503, r#""reason":"ALARM STANDBY""#);
+    wait_for_page(&cluster, 1, "/readyz", 503, "[-]linearizable_read failed: STANDBY");
+    wait_for_page(&cluster, 1, "/health?exclude=STANDBY", 200, "true");
+    let alarms = alarm(&cluster, 1, AlarmAction::Get, TIMEOUT).await.unwrap();
+    assert_eq!(alarms, raised(1, AlarmType::Standby));
+    KvClient::new(connect(&cluster, 1)).range(get("a")).await.unwrap();
+    assert_live();
+
+    set_mode(&cluster, KeyspaceMode::Active).await;
+    wait_for_page(&cluster, 1, "/health", 200, "true");
+    wait_for_page(&cluster, 1, "/readyz", 200, "ok");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn etcdctl_reports_a_standby_as_unhealthy() {
+    if !met("etcdctl_reports_a_standby_as_unhealthy", Need::Etcd) {
+        return;
+    }
+    let cluster = start(1).await;
+    set_mode(&cluster, KeyspaceMode::Standby).await;
+    let ctl = Etcdctl::of(&cluster);
+    ctl.wait_for("endpoint health", |it| it.contains("is unhealthy") && it.contains("Alarm"));
+    assert!(ctl.run("endpoint status").contains("the keyspace is a standby"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -35,6 +35,12 @@ pub(crate) fn raised(node_ctx: &NodeContext, name: &str) -> Vec<Alarm> {
     let Some(map) = node_ctx.map.get() else { return alarms };
     let Some(keyspace) = map.proto().keyspace_named(name) else { return alarms };
     let Some(shard) = map.proto().shards_in(keyspace.id).first() else { return alarms };
+    // An alarm is all that fails `etcdctl endpoint health` while reads succeed.
+    if keyspace.is_passive() {
+        let cause = "the keyspace is a standby; use the active cluster, or run `kvctl mirror \
+                     switchover` or `kvctl mirror promote`";
+        alarms.push(Alarm { node, kind: AlarmType::Standby, cause: cause.to_owned() });
+    }
     if keyspace.over_quota {
         alarms.push(Alarm { node, kind: AlarmType::Nospace, cause: over_quota(keyspace).message });
     }

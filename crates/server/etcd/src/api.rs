@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 use quorate_proto::etcdserverpb::AlarmType;
 use quorate_proto::method::Method;
-use quorate_proto::v1::Failure;
+use quorate_proto::v1::{Failure, KeyspaceMode, MapShard, Reason};
 use quorate_router::context::{RequestContext, given_timeout};
 use quorate_service::auth::AuthService;
 use quorate_service::direct::encode;
@@ -222,6 +222,29 @@ impl EtcdApi {
         node_ctx.check_serving()?;
         let call = self.keyspace.begin(node_ctx, RequestContext::internal()).await?;
         call.state(serializable).await.map(drop)
+    }
+
+    /// Like [`Self::check_health`] with a serializable read, but passes while the keyspace is
+    /// missing or being filled. A restart of the node would only interrupt its import.
+    ///
+    /// # Errors
+    /// The reason why the node cannot read the keyspace.
+    pub async fn check_liveness(&self) -> Result<(), Failure> {
+        let node_ctx = self.keyspace.shards.node_ctx()?;
+        node_ctx.check_serving()?;
+        let map = node_ctx.map()?;
+        let is_readable = map.proto().keyspace_named(&self.keyspace.name).is_some_and(|it| {
+            it.mode() != KeyspaceMode::Restoring
+                && !map.proto().shards_in(it.id).iter().any(MapShard::is_creating)
+        });
+        if !is_readable {
+            return Ok(());
+        }
+        match self.check_health(true).await {
+            // The shard and this node's map can disagree about either.
+            Err(it) if matches!(it.reason(), Reason::WrongMode | Reason::BadKeyspace) => Ok(()),
+            result => result,
+        }
     }
 }
 

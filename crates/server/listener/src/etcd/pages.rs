@@ -71,12 +71,22 @@ async fn read_failure(api: &EtcdApi, serializable: bool) -> Option<&'static str>
     api.check_health(serializable).await.err().map(|failure| failure.reason().name())
 }
 
+async fn liveness_failure(api: &EtcdApi) -> Option<&'static str> {
+    api.check_liveness().await.err().map(|failure| failure.reason().name())
+}
+
 async fn health(api: &EtcdApi, head: &Parts) -> Response<Payload> {
-    let is_checked = |it: &AlarmType| !has_option(head, &format!("exclude={}", it.as_str_name()));
+    // This was etcd's liveness probe before `/livez`.
+    let is_liveness = has_option(head, "serializable=true");
+    let is_checked = |it: &AlarmType| {
+        let is_harmless = is_liveness && *it == AlarmType::Standby;
+        !is_harmless && !has_option(head, &format!("exclude={}", it.as_str_name()))
+    };
     let alarm = api.alarms().into_iter().find(is_checked);
     let reason = match alarm {
         Some(alarm) => Some(format!("ALARM {}", alarm.as_str_name())),
-        None => read_failure(api, has_option(head, "serializable=true")).await.map(str::to_owned),
+        None if is_liveness => liveness_failure(api).await.map(str::to_owned),
+        None => read_failure(api, false).await.map(str::to_owned),
     };
     let is_healthy = reason.is_none();
     let body = json!({ "health": is_healthy.to_string(), "reason": reason.unwrap_or_default() });
@@ -103,6 +113,8 @@ async fn probe(api: &EtcdApi, head: &Parts) -> Response<Payload> {
             "data_corruption" => api.alarms().contains(&AlarmType::Corrupt).then_some("CORRUPT"),
             // A node without a vote serves every request too.
             "non_learner" => None,
+            "linearizable_read" if api.alarms().contains(&AlarmType::Standby) => Some("STANDBY"),
+            _ if path.starts_with("/livez") => liveness_failure(api).await,
             _ => read_failure(api, check == "serializable_read").await,
         };
         if let Some(reason) = failure {
