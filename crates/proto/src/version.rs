@@ -107,6 +107,9 @@ pub const IDEMPOTENCY_LEVEL: u32 = 7;
 /// The feature level from which a new etcd keyspace numbers its revisions without gaps.
 pub const COUNTER_LEVEL: u32 = 7;
 
+/// The feature level from which an etcd keyspace can skip a revision at which no watch can start.
+pub const SKIP_REVISION_LEVEL: u32 = 8;
+
 /// The feature level from which the map tells automatic boundaries from the user's, so that shards
 /// can be split to spread their load and merged again.
 pub const BOUNDARY_LEVEL: u32 = 8;

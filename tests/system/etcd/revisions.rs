@@ -112,6 +112,27 @@ async fn an_import_under_a_new_name_continues_after_the_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_watcher_without_a_revision_resumes_after_an_import() {
+    let (source, mut target) = (start(1).await, prepare(1, &[]));
+    let (old, path) = (&connect(&source, 1), source.directory().join("saved.db"));
+    write(old, put("a", "1")).await;
+    save(old, &path).await;
+    target.start_all().await;
+    kvctl(&target, &format!("etcd import {} --as {KEYSPACE}", path.display()), 0);
+    let node = &connect(&target, 1);
+    wait_serving(node).await;
+    let imported = current(node).await;
+
+    // Go's client resumes at the revision of this response.
+    let plain = WatchCreateRequest { key: bytes("a"), ..Default::default() };
+    let created = revision(Watch::open(node, plain).await.1.header);
+    write(node, put("other", "")).await;
+    let changed = write(node, put("a", "2")).await;
+    assert_eq!(first_revision(&watch_from(node, created).await), Some(changed));
+    assert_eq!(watch_from(node, imported).await.compact_revision, created);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn restores_keep_14_digits_beside_a_keyspace_that_has_16() {
     let cluster = start(1).await;
     let node = &connect(&cluster, 1);

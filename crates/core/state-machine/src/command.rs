@@ -9,6 +9,7 @@ use quorate_proto::content::{content_digest, content_hash};
 use quorate_proto::key_action::KeyAction;
 use quorate_proto::keyspace::DEFAULT_KEYSPACE_ID;
 use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
+use quorate_proto::raft::v1::etcd_command::Action as EtcdAction;
 use quorate_proto::raft::v1::{
     CancelWrite, ChangeMap, Command, CommandSession, Decide, EtcdCommand, ImportBatch, KeyLock,
     LeaseChange, LockSet, Prepare, RangeLock, Resolve, RunProgram, SealShard, Tick, Write,
@@ -21,7 +22,7 @@ use quorate_proto::v1::{
 use quorate_proto::version::{
     AUTH_LEVEL, COUNTER_LEVEL, CRDT_LEVEL, ETCD_LEVEL, GAP_LEVEL, IDEMPOTENCY_LEVEL,
     KEYSPACE_LEVEL, LEASE_EXTENSION_LEVEL, LEASE_ROW_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL,
-    SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL, feature_level,
+    SHAPE_LEVEL, SKIP_REVISION_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL, feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -175,7 +176,15 @@ pub fn crdt(command: &quorate_crdt::Command) -> Command {
 /// Creates a command for the shard of an etcd keyspace.
 #[must_use]
 pub fn etcd(command: EtcdCommand) -> Command {
-    Command { feature_level: ETCD_LEVEL, ..new_command(Action::Etcd(command), None) }
+    Command { feature_level: level_of_etcd(&command), ..new_command(Action::Etcd(command), None) }
+}
+
+/// Returns the lowest feature level that can apply a command of the etcd API.
+pub(crate) fn level_of_etcd(command: &EtcdCommand) -> u32 {
+    match command.action {
+        Some(EtcdAction::SkipRevision(_)) => SKIP_REVISION_LEVEL,
+        _ => ETCD_LEVEL,
+    }
 }
 
 /// Returns whether the command has a TTL, so that the proposer must set `clock_ms`.

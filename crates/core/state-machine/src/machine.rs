@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_proto::{
     raft::v1::{Command, Tick, Write, command::Action},
     v1::ClusterMap,
-    version::{AUTH_LEVEL, CRDT_LEVEL, ETCD_LEVEL, EXPIRE_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
+    version::{AUTH_LEVEL, CRDT_LEVEL, EXPIRE_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
 };
 use quorate_raft::{Entry, EntryKind, GroupId, LogId, Membership};
 use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
@@ -320,7 +320,9 @@ fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError
         Action::Lease(change) => (level >= command::level_of_lease(change), "leases"),
         Action::Tick(tick) => (level >= command::level_of_tick(tick), "this tick"),
         Action::Import(batch) => (level >= batch.feature_level(), "this import"),
-        Action::Etcd(etcd) => (level >= ETCD_LEVEL && etcd.action.is_some(), "this etcd command"),
+        Action::Etcd(etcd) => {
+            (level >= command::level_of_etcd(etcd) && etcd.action.is_some(), "this etcd command")
+        }
         Action::Crdt(crdt) => (level >= CRDT_LEVEL && crdt.action.is_some(), "this CRDT command"),
     };
     if is_supported {

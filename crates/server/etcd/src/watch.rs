@@ -25,9 +25,11 @@ use quorate_proto::etcdserverpb::{
     ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use quorate_proto::limits::KEY_BYTES_MAX;
+use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::{EtcdChanges, EtcdState};
 use quorate_proto::span::KeyRange;
 use quorate_proto::v1::{Failure, Reason};
+use quorate_proto::version::SKIP_REVISION_LEVEL;
 use quorate_router::context::RequestContext;
 use quorate_service::middleware::OngoingPermit;
 use tokio::sync::watch;
@@ -35,7 +37,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep};
 use tonic::{Code, Status};
 
 use crate::access::Incoming;
-use crate::keyspace::{Keyspace, Messages, decode};
+use crate::keyspace::{Call, Keyspace, Messages, decode};
 use crate::ongoing::{REPEAT_DELAY, StreamOrigin, confirmed, wait_for_shard};
 use crate::status;
 use crate::transfer::Transfer;
@@ -238,10 +240,12 @@ impl WatchStream {
         let retained = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(retained)) };
         let (keyspace, watches) = (&self.keyspace, &self.watches);
+        let start_revision = &create.start_revision;
         let open = |node_ctx, context| async {
             let call = keyspace.begin(node_ctx, context).await?;
             let slot = watches.reserve(&call.node_ctx, call.context.principal)?;
-            Ok((call.state(false).await?, slot, call.node_ctx, call.id))
+            let state = Box::pin(starting_state(&call, *start_revision)).await?;
+            Ok((state, slot, call.node_ctx, call.id))
         };
         let ((state, slot, node_ctx, id), permit) = loop {
             let (origin, name) = (self.origin.of_message(), keyspace.name.clone());
@@ -439,6 +443,23 @@ impl WatchStream {
         }
         Ok(())
     }
+}
+
+/// Returns the state in which a watcher is created.
+///
+/// Until its first event, a client that named no revision resumes at the revision of this state.
+/// After an import or a promotion, the history lacks that revision, so the keyspace moves past it.
+async fn starting_state(call: &Call<'_>, start_revision: i64) -> Result<EtcdState, Failure> {
+    let state = call.state(false).await?;
+    if start_revision != 0
+        || state.compact_revision <= state.revision
+        || call.node_ctx.map()?.cluster_version() < SKIP_REVISION_LEVEL
+    {
+        return Ok(state);
+    }
+    // A keyspace that accepts no writes can still be watched.
+    let _ = call.write(Action::SkipRevision(true)).await;
+    call.state(false).await
 }
 
 /// Formats a status as Go does, which is the form that clients look for in `cancel_reason`.

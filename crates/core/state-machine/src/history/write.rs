@@ -67,6 +67,17 @@ impl HistoryState {
         self.store(Self { counter, ..*self }, rows)
     }
 
+    /// Takes a revision without a change if the current one lacks its changes.
+    pub(crate) fn skip_unwatchable(
+        &mut self,
+        rows: &mut impl RowTransaction,
+    ) -> Result<(), ApplyError> {
+        match self.counter {
+            Some(it) if it.last < it.watchable => self.count(it.last + 1, it.time, rows),
+            _ => Ok(()),
+        }
+    }
+
     /// Moves the bounds of an etcd keyspace forward. Later Ticks remove the rows.
     pub(crate) fn compact(
         &mut self,

@@ -31,6 +31,10 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         let result = match &command.action {
             Some(Action::Txn(txn)) => self.etcd_txn(command, txn),
             Some(Action::Compact(revision)) => self.compact(command, *revision),
+            Some(Action::SkipRevision(_)) => {
+                self.state.derived.history.skip_unwatchable(self.rows)?;
+                Ok(TxnResponse::default())
+            }
             None => return Err(Rejection::malformed("it has no action").into()),
         };
         let revision = self.state.derived.history.revision_at(self.position.index).cast_signed();

@@ -80,6 +80,24 @@ fn a_restore_takes_a_revision_that_no_watcher_can_pass() {
 }
 
 #[test]
+fn only_a_revision_that_cannot_be_watched_is_skipped() {
+    let mut shard = counting();
+    let action = Some(Action::SkipRevision(true));
+    let skip = command::etcd(EtcdCommand { action, ..Default::default() });
+    shard.accepts(write(vec![put("a", "1")]));
+    shard.accepts(skip.clone());
+    assert_eq!(shard.watermark().revision(), 2);
+    shard.accepts(trim(shard.now(), 0));
+    for _ in 0..2 {
+        shard.accepts(skip.clone());
+        let counter = shard.watermark().history.counter.unwrap();
+        assert_eq!((counter.last, counter.watchable), (3, 3));
+    }
+    let too_old = shard.try_apply(&Command { feature_level: 7, ..skip });
+    assert!(matches!(too_old, Err(ApplyError::UnknownFeature { .. })), "{too_old:?}");
+}
+
+#[test]
 fn a_counter_needs_level_7() {
     let mut shard = Shard::new(SMALL);
     shard.accepts(settings(0));
