@@ -70,7 +70,8 @@ pub const SESSION_UNANSWERED_MAX: u64 = 1_024;
 /// Maximum size of an idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
-/// Maximum total size of the previous values in a cached response.
+/// Maximum total size of the previous values in a cached response. In that of a transaction, this
+/// includes the values and rows that it read.
 pub const STORED_PREVIOUS_BYTES_MAX: usize = 1 << 10;
 
 /// How far a session's creation time may be ahead of a shard's log time.

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use prost::Message;
 
 use crate::grant::ShownKey;
 use crate::key_action::KeyAction;
+use crate::limits::STORED_PREVIOUS_BYTES_MAX;
 use crate::raft::v1::{KeyLock, LockSet, ProgramRefusal, RangeLock, RefusalCause};
 use crate::span::{ShardSpan, is_before};
 use crate::v1::compare::{Subject, Target};
@@ -14,6 +16,7 @@ use crate::v1::{
     BatchOperation, Compare, Failure, Program, ProgramResult, Reason, TxnRange, TxnScan,
     txn_operation, txn_result,
 };
+use crate::version::REPEAT_LEVEL;
 
 /// Stands for the commit time in results until [`ProgramResult::set_commit_time`] replaces it.
 pub const PENDING_TIME: u64 = u64::MAX;
@@ -222,7 +225,7 @@ impl TxnRange {
 }
 
 impl ProgramResult {
-    /// Removes values and rows, as in a cached response, and marks them as omitted.
+    /// Removes values and rows, and marks them as omitted.
     pub fn omit_values(&mut self) {
         for kind in self.results.iter_mut().filter_map(|it| it.kind.as_mut()) {
             match kind {
@@ -238,6 +241,51 @@ impl ProgramResult {
                 }
                 txn_result::Kind::DeleteRange(_) => {}
                 txn_result::Kind::Nested(nested) => nested.omit_values(),
+            }
+        }
+    }
+
+    /// Omits what a response that is cached at feature level `level` does not keep. Previous values
+    /// take precedence over reads, because the transaction has certainly replaced them.
+    #[doc(hidden)]
+    pub fn trim_for_cache(&mut self, level: u32) {
+        if level < REPEAT_LEVEL {
+            return self.omit_values();
+        }
+        let mut room = STORED_PREVIOUS_BYTES_MAX;
+        let mut fits = |bytes: usize| {
+            let has_room = bytes <= room;
+            room -= if has_room { bytes } else { 0 };
+            has_room
+        };
+        self.visit_results(&mut |kind| {
+            if let txn_result::Kind::Key(result) = kind
+                && let Some(previous) = &mut result.previous
+                && !fits(previous.value.len())
+            {
+                (previous.value, previous.value_omitted) = (Bytes::new(), true);
+            }
+        });
+        self.visit_results(&mut |kind| match kind {
+            txn_result::Kind::Key(result) if !fits(result.value.len()) => {
+                (result.value, result.value_omitted) = (Bytes::new(), true);
+                result.expires_at_ms = 0;
+            }
+            txn_result::Kind::Scan(scan)
+                if !fits(scan.rows.iter().map(Message::encoded_len).sum()) =>
+            {
+                (scan.rows, scan.rows_omitted) = (Vec::new(), true);
+            }
+            _ => {}
+        });
+    }
+
+    /// Visits the results in order, with those of a nested program in its place.
+    fn visit_results(&mut self, visit: &mut dyn FnMut(&mut txn_result::Kind)) {
+        for kind in self.results.iter_mut().filter_map(|it| it.kind.as_mut()) {
+            match kind {
+                txn_result::Kind::Nested(nested) => nested.visit_results(visit),
+                other => visit(other),
             }
         }
     }

@@ -104,6 +104,10 @@ pub const DELETE_IN_PARTS_LEVEL: u32 = 8;
 /// The feature level that introduces idempotency keys.
 pub const IDEMPOTENCY_LEVEL: u32 = 7;
 
+/// The feature level from which the cached response of a transaction keeps small values, and the
+/// table of idempotency keys is larger.
+pub const REPEAT_LEVEL: u32 = 8;
+
 /// The feature level from which a new etcd keyspace numbers its revisions without gaps.
 pub const COUNTER_LEVEL: u32 = 7;
 

@@ -93,6 +93,21 @@ async fn a_repeat_with_a_key_gets_the_first_result() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_transaction_has_the_value_that_it_took() {
+    let Some((mut cluster, [node])) = prepare(&[]) else { return };
+    cluster.start_all().await;
+    let take = r#"{"key":{"key":"am9i","delete":{},"return_previous":true}}"#;
+    let everywhere = r#",{"delete_range":{"start":"eg=="}}"#;
+    for (key, more) in [("one shard", ""), ("all shards", everywhere)] {
+        node.put("job", "abc").is(201);
+        let body = format!(r#"{{"program":{{"then":[{take}{more}]}}}}"#);
+        keyed(&node, key).rpc("Txn/Commit", &body).says(200, r#""value":"YWJj""#);
+        let repeat = keyed(&node, key).rpc("Txn/Commit", &body);
+        repeat.says(200, r#""replayed":true"#).says(200, r#""value":"YWJj""#);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn keys_outlast_a_split_a_failover_and_a_restart() {
     let Some((mut cluster, nodes)) = prepare::<3>(&[]) else { return };
     cluster.start_all().await;

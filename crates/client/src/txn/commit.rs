@@ -28,8 +28,8 @@ write_builder! {
     /// A request to execute a transaction, created by [`Client::txn`] or [`Client::commit`].
     ///
     /// Like any write, it is applied once however often it is retried. If an earlier attempt was
-    /// applied, the response is `replayed` and lacks the values that were read. A transaction that
-    /// cannot write uses no session, and always returns its values.
+    /// applied, the response is `replayed` and has only 1 KiB of the values that were read. A
+    /// transaction that cannot write uses no session, and always returns its values.
     Txn(CommitRequest) -> CommitResponse,
     before_send prepare
 }

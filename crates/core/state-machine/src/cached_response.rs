@@ -42,7 +42,9 @@
 //! | 8 | commit time |
 //! | var | number of Prepare entries |
 //! | var, var | each one: shard and index |
-//! | var, n | a `ProgramOutcome` message without values and rows |
+//! | var, n | a `ProgramOutcome` message; from level 8 with 1 KiB of values and rows, else none |
+
+use std::borrow::Cow;
 
 use bytes::Bytes;
 use prost::Message;
@@ -178,6 +180,19 @@ pub enum CachedOutcome {
     Completed(WriteResult),
     /// A transaction was evaluated or refused.
     Transaction(Box<TxnResponse>),
+}
+
+impl CachedOutcome {
+    /// Returns the outcome to store for a command of feature level `level`. Encoding cannot do this
+    /// for a transaction, because a row is encoded again by commands of other levels.
+    pub(crate) fn trimmed(&self, level: u32) -> Cow<'_, Self> {
+        let Self::Transaction(response) = self else { return Cow::Borrowed(self) };
+        let mut response = response.clone();
+        if let Some(result) = &mut response.outcome.result {
+            result.trim_for_cache(level);
+        }
+        Cow::Owned(Self::Transaction(response))
+    }
 }
 
 impl From<CachedOutcome> for CommandResponse {
@@ -322,11 +337,7 @@ fn encode_txn(out: &mut Vec<u8>, response: &TxnResponse) {
         put_varint(out, part.shard);
         put_varint(out, part.index);
     }
-    let mut outcome = response.outcome.clone();
-    if let Some(result) = &mut outcome.result {
-        result.omit_values();
-    }
-    put_bytes(out, &outcome.encode_to_vec());
+    put_bytes(out, &response.outcome.encode_to_vec());
 }
 
 fn decode_txn(reader: &mut RowReader) -> Result<Box<TxnResponse>, DecodeError> {

@@ -22,7 +22,8 @@ use quorate_proto::v1::{
 use quorate_proto::version::{
     AUTH_LEVEL, COUNTER_LEVEL, CRDT_LEVEL, ETCD_LEVEL, GAP_LEVEL, IDEMPOTENCY_LEVEL,
     KEYSPACE_LEVEL, LEASE_EXTENSION_LEVEL, LEASE_ROW_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL,
-    SHAPE_LEVEL, SKIP_REVISION_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL, feature_level,
+    REPEAT_LEVEL, SHAPE_LEVEL, SKIP_REVISION_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL,
+    feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -315,6 +316,12 @@ pub fn downgrade_to(command: &mut Command, cluster_version: u32) {
 
 /// Selects the newest rules for a command that all nodes at `cluster_version` can apply.
 pub fn upgrade_to(command: &mut Command, cluster_version: u32) {
+    let is_program = matches!(command.action, Some(Action::Txn(_) | Action::Decide(_)));
+    if cluster_version >= REPEAT_LEVEL
+        && command.session.as_ref().is_some_and(|it| it.keyed || is_program)
+    {
+        command.feature_level = command.feature_level.max(REPEAT_LEVEL);
+    }
     let is_large = |value: &Bytes| value.len() > INLINE_BYTES_MAX;
     let stores_large = |operation: &CommandOperation| {
         operation.key_action().and_then(KeyAction::value).is_some_and(is_large)

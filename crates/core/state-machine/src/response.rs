@@ -83,7 +83,7 @@ pub struct WriteResult {
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TxnResponse {
-    /// The results or the refusal. A cached one has no values.
+    /// The results or the refusal. A cached one has only small values.
     pub outcome: ProgramOutcome,
     /// Whether this is the cached response to an earlier attempt. A Decide then changed nothing,
     /// and its own attempt must be aborted.

@@ -136,11 +136,12 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             return Err(rejection.into());
         }
         let outcome = run(self)?;
-        let now = self.position.log_time;
+        let (now, stored) = (self.position.log_time, outcome.trimmed(self.position.level));
         match session {
-            Identity::Session(it) => self.state.sessions.record(it, &outcome, self.rows)?,
-            Identity::Keyed(it) => self.state.idempotency.record(it, &outcome, now, self.rows)?,
+            Identity::Session(it) => self.state.sessions.record(it, &stored, self.rows)?,
+            Identity::Keyed(it) => self.state.idempotency.record(it, &stored, now, self.rows)?,
         }
+        drop(stored);
         Ok(outcome.into())
     }
 

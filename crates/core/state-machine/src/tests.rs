@@ -20,6 +20,7 @@ mod modes;
 mod overdue;
 mod random_history;
 mod random_logs;
+mod repeats;
 mod reshard;
 mod revisions;
 mod salvage;

@@ -202,7 +202,10 @@ impl<'a> Attempt<'a> {
         let Evaluation { mut outcome, writes } = evaluation;
         let mut result = outcome.result.clone();
         if let Some(cached) = &mut outcome.result {
-            cached.omit_values();
+            match session {
+                Some(_) => cached.trim_for_cache(self.node.env.map().cluster_version()),
+                None => cached.omit_values(),
+            }
         }
         let content_digest = match session {
             Some(_) => digest(*keyspace, program, guards.fence.as_ref(), principal.as_ref()),
