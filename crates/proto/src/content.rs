@@ -7,7 +7,8 @@
 //! ```text
 //! u8 the form's version; u32 number of operations; then for each operation:
 //!   u32 keyspace id; string key
-//!   u8 condition: 0 none · 1 absent (revision 0 too) · 2 revision, u64 · 3 value, string
+//!   u8 condition: 0 none · 1 absent (revision 0 too) · 2 revision, u64 · 3 value, string ·
+//!                 4 revision in and 5 revision not in, u32 number of revisions, then each as u64
 //!   u8 flags: 1 return_previous · 2 a TTL follows, u64 milliseconds · 4 keep_ttl
 //!   u8 kind: 0 none · 1 put, string · 2 delete · 3 increment, i64 · 4 check · 5 get ·
 //!            6 append, string · 7 expire
@@ -144,6 +145,8 @@ impl<H: Hasher> CanonicalHasher<H> {
                 self.byte(3);
                 self.string(value);
             }
+            Some(Some(Expect::RevisionIn(list))) => self.revisions(4, &list.revisions),
+            Some(Some(Expect::RevisionNotIn(list))) => self.revisions(5, &list.revisions),
         }
         let has_ttl = operation.ttl_ms > 0;
         let flags = u8::from(operation.return_previous) | u8::from(has_ttl) << 1;
@@ -172,6 +175,14 @@ impl<H: Hasher> CanonicalHasher<H> {
         }
     }
 
+    fn revisions(&mut self, tag: u8, revisions: &[u64]) {
+        self.byte(tag);
+        self.length(revisions.len());
+        for revision in revisions {
+            self.0.update(&revision.to_le_bytes());
+        }
+    }
+
     fn byte(&mut self, byte: u8) {
         self.0.update(&[byte]);
     }
@@ -194,7 +205,7 @@ mod tests {
 
     use super::*;
     use crate::raft::v1::{CheckKey, DeleteKey, ExpireKey, GetKey};
-    use crate::v1::Condition;
+    use crate::v1::{Condition, RevisionList};
 
     fn operation(key: &'static str, kind: Kind) -> CommandOperation {
         CommandOperation {
@@ -280,6 +291,9 @@ mod tests {
             vec![operation("k", Kind::Expire(ExpireKey {}))],
             vec![under(Expect::Absent(true))],
             vec![under(Expect::Revision(1))],
+            vec![under(Expect::RevisionIn(RevisionList { revisions: vec![1] }))],
+            vec![under(Expect::RevisionIn(RevisionList { revisions: vec![2] }))],
+            vec![under(Expect::RevisionNotIn(RevisionList { revisions: vec![1] }))],
             vec![under(Expect::Value(Bytes::new()))],
             vec![under(Expect::Value(Bytes::from_static(b"x")))],
             vec![operation("k", value("v")), operation("l", value("v"))],

@@ -9,7 +9,8 @@ use crate::raft::v1::CommandOperation;
 use crate::raft::v1::command_operation::Kind;
 use crate::v1::BatchOperation;
 use crate::v1::batch_operation::Action;
-use crate::version::{EXPIRE_LEVEL, KEYSPACE_LEVEL};
+use crate::v1::condition::Expect;
+use crate::version::{EXPIRE_LEVEL, KEYSPACE_LEVEL, REVISION_LIST_LEVEL};
 
 /// The action of an operation, whether that is in a request or in a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,12 +188,22 @@ macro_rules! operation_methods {
                 self.keep_ttl || self.key_action() == Some(KeyAction::Expire)
             }
 
+            /// Returns whether its condition needs [`REVISION_LIST_LEVEL`].
+            #[doc(hidden)]
+            #[must_use]
+            pub fn lists_revisions(&self) -> bool {
+                let expect = self.condition.as_ref().and_then(|it| it.expect.as_ref());
+                matches!(expect, Some(Expect::RevisionIn(_) | Expect::RevisionNotIn(_)))
+            }
+
             /// Returns the feature level that introduced its action and its options.
             #[doc(hidden)]
             #[must_use]
             pub fn feature_level(&self) -> u32 {
                 let of_options = if self.keep_ttl { EXPIRE_LEVEL } else { 0 };
-                self.key_action().map_or(0, KeyAction::feature_level).max(of_options)
+                let of_condition = if self.lists_revisions() { REVISION_LIST_LEVEL } else { 0 };
+                let of_action = self.key_action().map_or(0, KeyAction::feature_level);
+                of_action.max(of_options).max(of_condition)
             }
 
             /// See [`KeyAction::may_write`].

@@ -67,6 +67,9 @@ pub const SESSION_TTL: Duration = Duration::from_secs(600);
 /// Maximum number of sequences per session whose responses the client has not acknowledged.
 pub const SESSION_UNANSWERED_MAX: u64 = 1_024;
 
+/// Maximum number of revisions that a condition lists.
+pub const CONDITION_REVISIONS_MAX: usize = 4_096;
+
 /// Maximum size of an idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 

@@ -108,6 +108,9 @@ pub const IDEMPOTENCY_LEVEL: u32 = 7;
 /// table of idempotency keys is larger.
 pub const REPEAT_LEVEL: u32 = 8;
 
+/// The feature level that introduces conditions with a list of revisions.
+pub const REVISION_LIST_LEVEL: u32 = 8;
+
 /// The feature level from which a new etcd keyspace numbers its revisions without gaps.
 pub const COUNTER_LEVEL: u32 = 7;
 

@@ -26,7 +26,7 @@ _T = TypeVar("_T", covariant=True)
 _Time: TypeAlias = Duration | None
 _Lifetime: TypeAlias = tuple[_Time, bool, int | None]
 _Range: TypeAlias = tuple[Data | None, Data | None, Data | None]
-_Condition: TypeAlias = tuple[bool, int | None, Data | None]
+_Condition: TypeAlias = tuple[bool, bool, int | None, Data | None]
 _Read: TypeAlias = tuple[Consistency | None, _Time, int | None, _Time]
 _Write: TypeAlias = tuple[Lock | None, Ack | None, _Time]
 _CrdtRead: TypeAlias = tuple[bool, Reads | None, _Time]

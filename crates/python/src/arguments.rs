@@ -132,14 +132,17 @@ argument! {
 }
 
 argument! {
-    /// From `(if_absent, if_revision, if_value)`.
+    /// From `(if_absent, if_present, if_revision, if_value)`.
     Condition(Option<(api::Condition,)>), |object| {
         let expect = match object.extract()? {
-            (false, None, None) => return Ok(Condition(None)),
-            (true, None, None) => Expect::Absent(true),
-            (false, Some(Number(revision)), None) => Expect::Revision(revision),
-            (false, None, Some(Data(value))) => Expect::Value(value),
-            _ => return invalid("pass only one of if_absent, if_revision and if_value"),
+            (false, false, None, None) => return Ok(Condition(None)),
+            (true, false, None, None) => Expect::Absent(true),
+            (false, true, None, None) => {
+                Expect::RevisionNotIn(api::RevisionList { revisions: vec![0] })
+            }
+            (false, false, Some(Number(revision)), None) => Expect::Revision(revision),
+            (false, false, None, Some(Data(value))) => Expect::Value(value),
+            _ => return invalid("pass only one of if_absent, if_present, if_revision and if_value"),
         };
         Some((api::Condition { expect: Some(expect) },))
     }

@@ -108,6 +108,43 @@ async fn a_repeated_transaction_has_the_value_that_it_took() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_condition_that_holds_for_every_revision_succeeds_on_a_busy_key() {
+    let Some((mut cluster, [node])) = prepare(&[]) else { return };
+    cluster.start_all().await;
+    let mut last = node.put("busy", "0").is(201).header("etag").to_owned();
+    for header in ["If-Match: *", "If-None-Match: \"999999\""] {
+        let conditional = &node.header(header);
+        std::thread::scope(|scope| {
+            for at in 0..12 {
+                scope.spawn(move || {
+                    keyed(conditional, &format!("{header}{at}").replace('"', ""))
+                        .put("busy", "1")
+                        .is(200);
+                });
+            }
+        });
+        // A guess would need a second log entry for each write.
+        let etag = node.get("/v1/kv/busy").header("etag").to_owned();
+        let [before, after] = [&last, &etag].map(|it| it.trim_matches('"').parse::<u64>().unwrap());
+        assert!((12..24).contains(&(after - before)), "{header}: from {before} to {after}");
+        last = etag;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_revision_matches_below_cluster_version_8() {
+    let Some((mut cluster, [node])) = prepare(&["--feature-level=7"]) else { return };
+    cluster.start_all().await;
+    let exists = node.header("If-Match: *");
+    exists.put("a", "0").is(412);
+    node.put("a", "1").is(201);
+    let replace = || keyed(&exists, "replace").put("a", "2").is(200);
+    assert_replays(&replace(), &replace());
+    let body = r#"{"key":"YQ==","condition":{"revision_not_in":{"revisions":["0"]}}}"#;
+    node.rpc("Kv/Put", body).says(501, "requires cluster version 8");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn keys_outlast_a_split_a_failover_and_a_restart() {
     let Some((mut cluster, nodes)) = prepare::<3>(&[]) else { return };
     cluster.start_all().await;

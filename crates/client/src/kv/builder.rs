@@ -255,6 +255,12 @@ macro_rules! condition_methods {
             self.expecting($crate::api::condition::Expect::Absent(true))
         }
 
+        /// Applies the write only if the key is present. Needs cluster version 8.
+        pub fn if_present(self) -> Self {
+            let absent = $crate::api::RevisionList { revisions: vec![0] };
+            self.expecting($crate::api::condition::Expect::RevisionNotIn(absent))
+        }
+
         /// Applies the write only if the key has this revision. Revision 0 means absent.
         pub fn if_revision(self, revision: u64) -> Self {
             self.expecting($crate::api::condition::Expect::Revision(revision))

@@ -67,6 +67,18 @@ fn level_of_operation(operation: &CommandOperation) -> u32 {
     operation.feature_level().max(of_keyspace).max(of_ttl)
 }
 
+/// Returns whether a condition of the action has a list of revisions.
+#[must_use]
+pub fn lists_revisions(action: &Action) -> bool {
+    match action {
+        Action::Write(write) => write.operations.iter().any(CommandOperation::lists_revisions),
+        Action::Txn(RunProgram { program: Some(program), .. }) => {
+            program.key_operations().any(|it| it.lists_revisions())
+        }
+        _ => false,
+    }
+}
+
 /// Creates a transaction for a shard that the program [fits in](fits_in).
 #[must_use]
 pub fn txn(keyspace: u32, program: Program, session: Option<CommandSession>) -> Command {

@@ -183,9 +183,15 @@ impl<'a> PendingOperation<'a> {
                 let current = current.map(|it| it.load(operation.keyspace, key, |it| rows.get(it)));
                 holds(expect, current.transpose()?.as_ref())
             }
-            (None, Some(expect @ (Expect::Absent(_) | Expect::Revision(_)))) => {
-                holds(expect, read_header(&row_key, rows)?.map(StoredRecord::unloaded).as_ref())
-            }
+            (
+                None,
+                Some(
+                    expect @ (Expect::Absent(_)
+                    | Expect::Revision(_)
+                    | Expect::RevisionIn(_)
+                    | Expect::RevisionNotIn(_)),
+                ),
+            ) => holds(expect, read_header(&row_key, rows)?.map(StoredRecord::unloaded).as_ref()),
         };
         Ok(Self { operation, row_key, current: None, condition_held, mutation: Mutation::None })
     }

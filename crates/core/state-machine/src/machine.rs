@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_proto::{
     raft::v1::{Command, Tick, Write, command::Action},
     v1::ClusterMap,
-    version::{AUTH_LEVEL, CRDT_LEVEL, EXPIRE_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
+    version::{AUTH_LEVEL, CRDT_LEVEL, EXPIRE_LEVEL, REVISION_LIST_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
 };
 use quorate_raft::{Entry, EntryKind, GroupId, LogId, Membership};
 use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
@@ -302,6 +302,9 @@ impl StateMachine {
 /// Stops the replica on an action above the command's feature level, as older versions do.
 fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError> {
     let (is_supported, what) = match action {
+        _ if command::lists_revisions(action) => {
+            (level >= REVISION_LIST_LEVEL, "conditions with a list of revisions")
+        }
         Action::Write(write) if write.operations.iter().any(|it| it.needs_expire()) => {
             (level >= EXPIRE_LEVEL, "expire and keep_ttl")
         }

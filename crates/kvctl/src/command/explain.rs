@@ -125,7 +125,9 @@ impl Explained {
     fn plain_request(&self, context: &Context, key: Bytes) -> Result<ExplainRequest> {
         // Only an unconditional put or del can be acknowledged early.
         let (ack, may_be_early) = match self {
-            Self::Put(it) => (it.write.ack(), !it.if_absent && it.if_revision.is_none()),
+            Self::Put(it) => {
+                (it.write.ack(), !it.if_absent && !it.if_present && it.if_revision.is_none())
+            }
             Self::Del(it) => (it.write.ack(), !it.if_absent && it.if_revision.is_none()),
             Self::Cas(it) => (it.write.ack(), false),
             Self::Incr(it) => (it.write.ack(), false),

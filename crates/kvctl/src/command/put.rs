@@ -42,6 +42,10 @@ pub struct PutArgs {
     #[arg(long, conflicts_with = "if_revision")]
     pub if_absent: bool,
 
+    /// Write only if the key is present
+    #[arg(long, conflicts_with_all = ["if_absent", "if_revision"])]
+    pub if_present: bool,
+
     /// Write only if the key is at revision N (0: absent)
     #[arg(long, value_name = "N")]
     pub if_revision: Option<u64>,
@@ -84,6 +88,9 @@ pub async fn run(context: &mut Context, args: PutArgs) -> Result<Exit> {
     let mut call = context.client.put(key.clone(), value);
     if let Some(condition) = condition_from_flags(args.if_absent, args.if_revision) {
         call = call.condition(condition).return_previous();
+    }
+    if args.if_present {
+        call = call.if_present();
     }
     let written = store!(context, call, args);
     print_stored(&mut context.output, &key, &written, &encodings)?;

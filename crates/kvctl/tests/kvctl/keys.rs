@@ -121,6 +121,16 @@ fn del_counts_what_was_there() {
 }
 
 #[test]
+fn if_present_replaces_a_key_but_creates_none() {
+    let fake = FakeCluster::single();
+    call(&fake, &["put", "a", "1", "--if-present"]).ends(1);
+    assert!(fake.state().store.rows.is_empty());
+    call(&fake, &["put", "a", "2"]).ends(0);
+    call(&fake, &["put", "a", "3", "--if-present"]).ends(0);
+    assert_eq!(call(&fake, &["scan"]).ends(0), "a\t3\n");
+}
+
+#[test]
 fn an_empty_prefix_means_every_key() {
     let fake = FakeCluster::single();
     for key in ["a", "b"] {

@@ -229,6 +229,7 @@ class Client:
         keep_ttl: bool = False,
         lease: LeaseOrId | None = None,
         if_absent: bool = False,
+        if_present: bool = False,
         if_revision: int | EllipsisType = ...,
         if_value: Data | EllipsisType = ...,
         guard: Lock | None = None,
@@ -239,7 +240,7 @@ class Client:
 
         Without keep_ttl, it replaces or removes the key's TTL or lease.
         """
-        condition = _condition(if_absent, if_revision, if_value)
+        condition = _condition(if_absent, if_revision, if_value, if_present)
         write = guard._native if guard else None, ack, timeout
         call = self._native.put(key, value, (ttl, keep_ttl, lease_id(lease)), condition, write)
         return PutResult(*await run(call))
@@ -543,12 +544,12 @@ class Client:
 
 
 def _condition(
-    absent: bool, revision: int | EllipsisType, value: Data | EllipsisType
-) -> tuple[bool, int | None, Data | None]:
+    absent: bool, revision: int | EllipsisType, value: Data | EllipsisType, present: bool = False
+) -> tuple[bool, bool, int | None, Data | None]:
     # Otherwise `if_value=db.get(key)` would be no condition at all for an absent key.
     if revision is None or value is None:
         raise TypeError("if_revision and if_value cannot be None; an absent key has revision 0")
-    return absent, None if revision is ... else revision, None if value is ... else value
+    return absent, present, None if revision is ... else revision, None if value is ... else value
 
 
 def _holder(row: tuple[bytes, int, int] | None) -> Holder | None:

@@ -1,6 +1,8 @@
 //! `If-Match` and `If-None-Match`, as RFC 9110 defines them. Revision 0 is an absent key.
 
 use quorate_proto::hash::key_hash;
+use quorate_proto::v1::RevisionList;
+use quorate_proto::v1::condition::Expect;
 use tonic::codegen::http::HeaderMap;
 
 use crate::error::HttpError;
@@ -55,8 +57,29 @@ impl Conditions {
         })
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.matching.is_none() && self.none_matching.is_none()
+    /// Returns the equivalent condition of a write, if there is any. It is part of the content that
+    /// an idempotency key identifies, so nodes of all versions must agree on it.
+    pub fn of_write(&self) -> Option<Expect> {
+        let none_of = |revisions| Expect::RevisionNotIn(RevisionList { revisions });
+        let one_of = |revisions| Expect::RevisionIn(RevisionList { revisions });
+        // No tag matches an absent key.
+        let present = |all: &[u64]| Vec::from_iter(all.iter().copied().filter(|it| *it != 0));
+        Some(match (&self.matching, &self.none_matching) {
+            (None, None) => return None,
+            (None, Some(Tags::Any)) => Expect::Revision(0),
+            (Some(Tags::Revisions(all)), None) if all.len() == 1 => {
+                Expect::Revision(self.first_guess())
+            }
+            (Some(Tags::Revisions(all)), _) => {
+                one_of(all.iter().copied().filter(|it| self.hold(*it)).collect())
+            }
+            (Some(Tags::Any), None) => none_of(vec![0]),
+            (Some(Tags::Any), Some(Tags::Any)) => one_of(Vec::new()),
+            (Some(Tags::Any), Some(Tags::Revisions(all))) => {
+                none_of([vec![0], present(all)].concat())
+            }
+            (None, Some(Tags::Revisions(all))) => none_of(present(all)),
+        })
     }
 
     pub fn if_match_holds(&self, revision: u64) -> bool {
@@ -90,6 +113,34 @@ impl Conditions {
             (Some(Tags::Revisions(all)), None) if all.len() == 1 => self.first_guess(),
             // No key has such a revision.
             (some, none) => key_hash(format!("{};{}", text(some), text(none)).as_bytes()) | 1 << 63,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_condition_of_a_write_holds_exactly_if_the_headers_do() {
+        let values = ["", "*", "\"0\"", "\"1\"", "W/\"1\"", "\"1\", \"2\"", "W/\"2\", \"3\""];
+        for (matching, none_matching) in values.iter().flat_map(|a| values.map(|b| (*a, b))) {
+            let mut headers = HeaderMap::new();
+            for (name, value) in [("if-match", matching), ("if-none-match", none_matching)] {
+                if !value.is_empty() {
+                    headers.insert(name, value.parse().unwrap());
+                }
+            }
+            let conditions = Conditions::parse(&headers).unwrap();
+            for revision in 0..5 {
+                let holds = match conditions.of_write() {
+                    None => true,
+                    Some(Expect::RevisionIn(list)) => list.revisions.contains(&revision),
+                    Some(Expect::RevisionNotIn(list)) => !list.revisions.contains(&revision),
+                    Some(other) => other == Expect::Revision(revision),
+                };
+                assert_eq!(holds, conditions.hold(revision), "{headers:?} at {revision}");
+            }
         }
     }
 }

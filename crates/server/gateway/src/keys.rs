@@ -79,53 +79,68 @@ impl KeyRequest<'_> {
     }
 
     /// Writes the key.
-    ///
-    /// A write can expect only one revision. If it finds another for which the conditions also
-    /// hold, as with `If-Match: *`, it is repeated with that one. With an idempotency key, each
-    /// attempt has its own sequence, so a repeated request retraces the attempts of the first.
     pub async fn write(
         self,
         write: KeyWrite,
         keyed: Option<WriteSession>,
     ) -> Result<Response<Bytes>, HttpError> {
-        let (guess, outcome, advice) = match keyed {
-            Some(_) => (
-                self.conditions.distinct_guess(),
-                Outcome::NotApplied,
-                " with a new Idempotency-Key",
-            ),
-            // The condition may be false because an earlier copy of the request was applied.
-            None => (self.conditions.first_guess(), Outcome::AttemptNotApplied, ""),
+        let expect = self.conditions.of_write();
+        let is_list = matches!(expect, Some(Expect::RevisionIn(_) | Expect::RevisionNotIn(_)));
+        // The idempotency key may have been used for this write before the cluster was upgraded.
+        let needs_guesses = |error: &HttpError| {
+            is_list && matches!(error.failure.reason(), Reason::NotOffered | Reason::SequenceReused)
         };
-        let mut expected = (!self.conditions.is_empty()).then_some(guess);
+        let written = match self.attempt(write.clone(), expect, keyed.clone()).await {
+            Err(error) if needs_guesses(&error) => self.guess(&write, keyed.as_ref()).await?,
+            written => written?,
+        };
+        let PutResponse { applied, found, revision, replayed, receipt, token, .. } = written;
+        // Without a key, the condition may be false because an earlier copy was applied.
+        let outcome =
+            if keyed.is_some() { Outcome::NotApplied } else { Outcome::AttemptNotApplied };
+        let success = json_response(&json!({ "revision": revision.to_string(), "found": found }));
+        let mut response = match applied {
+            true if !found && write == KeyWrite::Expire => {
+                HttpError::not_found("the key does not exist").response()
+            }
+            true if !found && write != KeyWrite::Delete => {
+                with_status(success, StatusCode::CREATED)
+            }
+            true => success,
+            false => HttpError::precondition(revision).with_outcome(outcome).response(),
+        };
+        if replayed {
+            set(response.headers_mut(), "quorate-replayed", "true");
+        }
+        if write != KeyWrite::Delete || !applied {
+            set_etag(response.headers_mut(), revision);
+        }
+        set_guarantee(response.headers_mut(), receipt.as_slice(), token.as_ref());
+        Ok(response)
+    }
+
+    /// Writes the key below cluster version 8, where a write can expect only one revision.
+    ///
+    /// If it finds another for which the conditions also hold, as with `If-Match: *`, it is
+    /// repeated with that one. With an idempotency key, each attempt has its own sequence, so a
+    /// repeated request retraces the attempts of the first.
+    async fn guess(
+        &self,
+        write: &KeyWrite,
+        keyed: Option<&WriteSession>,
+    ) -> Result<PutResponse, HttpError> {
+        let (mut expected, advice) = match keyed {
+            Some(_) => (self.conditions.distinct_guess(), " with a new Idempotency-Key"),
+            None => (self.conditions.first_guess(), ""),
+        };
         for sequence in 0..ATTEMPTS_MAX {
-            let session = keyed.clone().map(|it| WriteSession { sequence, ..it });
-            let PutResponse { applied, found, revision, replayed, receipt, token, .. } =
-                self.attempt(write.clone(), expected, session).await?;
-            if !applied && self.conditions.hold(revision) {
-                expected = Some(revision);
-                continue;
+            let session = keyed.map(|it| WriteSession { sequence, ..it.clone() });
+            let expect = Some(Expect::Revision(expected));
+            let written = self.attempt(write.clone(), expect, session).await?;
+            if written.applied || !self.conditions.hold(written.revision) {
+                return Ok(written);
             }
-            let success =
-                json_response(&json!({ "revision": revision.to_string(), "found": found }));
-            let mut response = match applied {
-                true if !found && write == KeyWrite::Expire => {
-                    HttpError::not_found("the key does not exist").response()
-                }
-                true if !found && write != KeyWrite::Delete => {
-                    with_status(success, StatusCode::CREATED)
-                }
-                true => success,
-                false => HttpError::precondition(revision).with_outcome(outcome).response(),
-            };
-            if replayed {
-                set(response.headers_mut(), "quorate-replayed", "true");
-            }
-            if write != KeyWrite::Delete || !applied {
-                set_etag(response.headers_mut(), revision);
-            }
-            set_guarantee(response.headers_mut(), receipt.as_slice(), token.as_ref());
-            return Ok(response);
+            expected = written.revision;
         }
         let message =
             format!("the key changed during each of {ATTEMPTS_MAX} attempts; retry{advice}");
@@ -135,11 +150,11 @@ impl KeyRequest<'_> {
     async fn attempt(
         &self,
         write: KeyWrite,
-        expected: Option<u64>,
+        expect: Option<Expect>,
         session: Option<WriteSession>,
     ) -> Result<PutResponse, HttpError> {
         let (key, keyspace) = (self.key.clone(), self.query.keyspace());
-        let condition = expected.map(|it| Condition { expect: Some(Expect::Revision(it)) });
+        let condition = expect.map(|it| Condition { expect: Some(it) });
         let keep_ttl = self.query.flag("keep_ttl")?;
         match write {
             KeyWrite::Put(value) => {

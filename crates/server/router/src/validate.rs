@@ -11,7 +11,8 @@ use quorate_proto::{
     grant::ShownKey,
     keyspace::DEFAULT_KEYSPACE_ID,
     limits::{
-        IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, SESSION_UNANSWERED_MAX, SESSION_WIRE_BYTES,
+        CONDITION_REVISIONS_MAX, IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, SESSION_UNANSWERED_MAX,
+        SESSION_WIRE_BYTES,
     },
     raft::v1::{CommandOperation, CommandSession},
     v1::{BatchOperation, Condition, Failure, Reason, WriteSession, condition::Expect},
@@ -102,11 +103,21 @@ pub(crate) fn check_condition(
 ) -> Result<(), Failure> {
     let bad = |message: String| Err(invalid(Reason::BadCondition, field, message));
     match &condition.expect {
-        None => bad(format!("{field} must set one of absent, revision or value")),
+        None => {
+            bad(format!("{field} must set one of absent, revision, value or a list of revisions"))
+        }
         Some(Expect::Absent(false)) => {
-            bad(format!("{field}.absent is false; \"present with any value\" is not a condition"))
+            bad(format!("{field}.absent is false; for a present key, use revision_not_in with 0"))
         }
         Some(Expect::Absent(true) | Expect::Revision(_)) => Ok(()),
+        Some(Expect::RevisionIn(list) | Expect::RevisionNotIn(list)) => {
+            let (count, limit) = (list.revisions.len(), CONDITION_REVISIONS_MAX);
+            if count <= limit {
+                return Ok(());
+            }
+            let message = format!("{field} lists {count} revisions; the limit is {limit}");
+            Err(over_limit(Reason::BadCondition, field, message, limit))
+        }
         Some(Expect::Value(value)) => {
             too_long(Reason::BadCondition, &format!("{field}.value"), value, rules)
         }

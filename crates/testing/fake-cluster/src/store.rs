@@ -243,6 +243,10 @@ fn holds(condition: Option<Condition>, row: Option<&Row>) -> bool {
         None => true,
         Some(Expect::Absent(_)) => row.is_none(),
         Some(Expect::Revision(revision)) => row.map_or(0, |row| row.revision) == revision,
+        Some(Expect::RevisionIn(list)) => list.revisions.contains(&row.map_or(0, |it| it.revision)),
+        Some(Expect::RevisionNotIn(list)) => {
+            !list.revisions.contains(&row.map_or(0, |it| it.revision))
+        }
         Some(Expect::Value(value)) => row.is_some_and(|row| row.value == value),
     }
 }

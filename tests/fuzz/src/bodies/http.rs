@@ -206,7 +206,12 @@ fn look_up(key: &[u8], condition: Option<Condition>) -> (bool, u64, bool) {
     let found = KEYS.contains(&key);
     let revision = if found { REVISION } else { 0 };
     let expected = condition.and_then(|it| it.expect);
-    (found, revision, expected.is_none_or(|it| it == Expect::Revision(revision)))
+    let holds = |expect: Expect| match expect {
+        Expect::RevisionIn(list) => list.revisions.contains(&revision),
+        Expect::RevisionNotIn(list) => !list.revisions.contains(&revision),
+        other => other == Expect::Revision(revision),
+    };
+    (found, revision, expected.is_none_or(holds))
 }
 
 fn rows() -> impl Iterator<Item = ScanRow> {

@@ -14,7 +14,10 @@ use crate::record::Record;
 
 /// Returns whether the condition of an operation holds.
 pub(crate) fn holds(expect: &Expect, current: Option<&Record>) -> bool {
+    let found = current.map_or(0, |record| record.revision);
     match (expect, current) {
+        (Expect::RevisionIn(list), _) => list.revisions.contains(&found),
+        (Expect::RevisionNotIn(list), _) => !list.revisions.contains(&found),
         (Expect::Absent(_) | Expect::Revision(0), current) => current.is_none(),
         (Expect::Revision(revision), Some(record)) => record.revision == *revision,
         (Expect::Value(value), Some(record)) => record.value == value,

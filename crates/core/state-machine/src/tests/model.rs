@@ -225,6 +225,12 @@ impl Model {
                 Some(Expect::Revision(revision)) => {
                     cell.map_or(0, |cell| cell.revision) == *revision
                 }
+                Some(Expect::RevisionIn(list)) => {
+                    list.revisions.contains(&cell.map_or(0, |cell| cell.revision))
+                }
+                Some(Expect::RevisionNotIn(list)) => {
+                    !list.revisions.contains(&cell.map_or(0, |cell| cell.revision))
+                }
                 Some(Expect::Value(value)) => cell.is_some_and(|cell| cell.value == *value),
             }
         };

@@ -18,11 +18,12 @@ const CRDT_OPTIONS: [&str; 8] =
     ["add", "context", "copies", "exact", "field", "member", "node", "reads"];
 
 /// The options that need a plain keyspace, each with the reason or the alternative.
-const PLAIN_OPTIONS: [(&str, &str); 14] = [
+const PLAIN_OPTIONS: [(&str, &str); 15] = [
     ("ack", "use --copies"),
     ("at", "it has no change history"),
     ("consistency", "use --reads, --exact or --session-token-file"),
     ("if-absent", "its updates have no conditions"),
+    ("if-present", "its updates have no conditions"),
     ("if-revision", "its keys have no revisions"),
     ("journal", "its keys have no revisions"),
     ("keep-ttl", "its keys do not expire"),

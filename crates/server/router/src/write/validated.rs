@@ -17,7 +17,9 @@ use quorate_proto::v1::{
     AckLevel, BatchOperation, ClusterMap, Failure, KeyspaceSettings, MapKeyspace, MapShard,
     Partitioner, Program, Reason, WriteSession,
 };
-use quorate_proto::version::{AUTH_LEVEL, EXPIRE_LEVEL, IDEMPOTENCY_LEVEL, KEYSPACE_LEVEL};
+use quorate_proto::version::{
+    AUTH_LEVEL, EXPIRE_LEVEL, IDEMPOTENCY_LEVEL, KEYSPACE_LEVEL, REVISION_LIST_LEVEL,
+};
 use quorate_raft::GroupId;
 use quorate_state_machine::program::{Guards, lock_set};
 use quorate_state_machine::{ClientTag, KeyedWrite, Map, SessionId, WriteKey, command};
@@ -293,6 +295,12 @@ impl ValidatedWrite {
         }
         if self.keyed().is_some() {
             check_cluster_version("an idempotency key", IDEMPOTENCY_LEVEL, cluster_version)?;
+        }
+        if self.command.feature_level > cluster_version
+            && self.command.action.as_ref().is_some_and(command::lists_revisions)
+        {
+            let what = "a condition with a list of revisions, such as that the key is present,";
+            check_cluster_version(what, REVISION_LIST_LEVEL, cluster_version)?;
         }
         if self.command.feature_level > cluster_version && self.needs_expire() {
             check_cluster_version("expire or keep_ttl", EXPIRE_LEVEL, cluster_version)?;

@@ -128,9 +128,9 @@ fn conditions_are_checked() {
     for good in [Expect::Absent(true), Expect::Revision(0), Expect::Value(Bytes::new())] {
         assert!(with(Some(good)).is_ok());
     }
-    let message = "condition must set one of absent, revision or value";
+    let message = "condition must set one of absent, revision, value or a list of revisions";
     refused(with(None), Reason::BadCondition, "condition", NONE, message);
-    let message = "condition.absent is false; \"present with any value\" is not a condition";
+    let message = "condition.absent is false; for a present key, use revision_not_in with 0";
     refused(with(Some(Expect::Absent(false))), Reason::BadCondition, "condition", NONE, message);
     let message =
         "condition.value is 101 bytes long; the limit is 100 bytes, set by max-value-size";
@@ -142,7 +142,7 @@ fn conditions_are_checked() {
     let message = "CompareAndSet requires expect; use Put for an unconditional write";
     refused(validate(&cas, &RULES), Reason::BadCondition, "expect", NONE, message);
     let cas = CompareAndSetRequest { expect: on(None), ..cas };
-    let message = "expect must set one of absent, revision or value";
+    let message = "expect must set one of absent, revision, value or a list of revisions";
     refused(validate(&cas, &RULES), Reason::BadCondition, "expect", NONE, message);
 }
 
