@@ -160,6 +160,18 @@ groups:
             At the quota, it rejects all writes except deletes. Delete keys or raise
             the quota.
           runbook: "docs/monitoring.md#quoratekeyspacequota"
+      - alert: QuorateIdempotencyKeysFilling
+        expr: quorate_idempotency_used_percent >= 90
+        for: 30s
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A shard led by {{ $labels.instance }} has little room for idempotency keys
+          description: >-
+            At the limit, it refuses writes with a new idempotency key. kvctl status names
+            the shard and the limit.
+          runbook: "docs/monitoring.md#quorateidempotencykeysfilling"
       - alert: QuorateDiskLow
         expr: quorate_disk_level == 1
         for: 1m

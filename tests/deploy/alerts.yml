@@ -265,6 +265,23 @@ tests:
               ALERTS{alertname="QuorateKeyspaceQuota", alertstate="firing",
               job="quorate", keyspace="bad", severity="warning"}
             value: 1
+  - name: QuorateIdempotencyKeysFilling
+    interval: 1m
+    input_series:
+      - series: 'quorate_idempotency_used_percent{job="quorate", instance="bad"}'
+        values: '90+0x60'
+      - series: 'quorate_idempotency_used_percent{job="quorate", instance="good"}'
+        values: '89+0x60'
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15s
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 2m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateIdempotencyKeysFilling", alertstate="firing",
+              instance="bad", job="quorate", severity="warning"}
+            value: 1
   - name: QuorateDiskLow
     interval: 1m
     input_series:

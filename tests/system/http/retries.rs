@@ -145,6 +145,27 @@ async fn any_revision_matches_below_cluster_version_8() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn the_status_warns_of_a_full_table() {
+    // The table of version 7 is the quickest to fill.
+    let Some((mut cluster, [node])) = prepare(&["--feature-level=7"]) else { return };
+    cluster.start_all().await;
+    kvctl(&cluster, "keyspace create one --shards 1", 0);
+    // The result of every step is stored.
+    let step = r#"{"key":{"key":"bg==","increment":{"delta":1}}}"#;
+    let body =
+        format!(r#"{{"keyspace":"one","program":{{"then":[{}]}}}}"#, [step; 1_000].join(","));
+    let send = |at: u32| keyed(&node, &at.to_string()).rpc("Txn/Commit", &body);
+    let refused = (0..2_000).map(send).find(|it| it.status != 200).expect("the table fills");
+    refused.says(429, "idempotency keys");
+    send(0).says(200, r#""replayed":true"#);
+    node.rpc("Cluster/GetStatus", "{}").says(200, "idempotency keys have reached 100% of");
+    until("the metric shows it", TIMEOUT, || {
+        (cluster.metric(1, "quorate_idempotency_used_percent") >= 100.0).then_some(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn keys_outlast_a_split_a_failover_and_a_restart() {
     let Some((mut cluster, nodes)) = prepare::<3>(&[]) else { return };
     cluster.start_all().await;

@@ -86,6 +86,7 @@ const CONSTANT: [(&str, &str); 86] = [
     ("quorate_log_time_ahead_seconds", "the same"),
     ("quorate_idempotency_replays", "the suite `http::retries` checks it"),
     ("quorate_idempotency_table_bytes", "the same"),
+    ("quorate_idempotency_used_percent", "the same"),
     ("quorate_ack_all", "the suite `keyspaces::replication` checks it"),
     ("quorate_ack_all_failures", "the same"),
     ("quorate_ack_leader", "the same"),

@@ -1,15 +1,15 @@
 //! A shard's idempotency table, which deduplicates writes by a key that the client has chosen.
 //!
-//! It stores the same [`CachedResponse`] as the session table, and has the same time to live and
-//! size. The two tables share no space, so neither can fill the other.
+//! It stores the same [`CachedResponse`] as the session table, and has the same time to live.
+//! The two tables share no space, so neither can fill the other.
 //!
 //! - *Identity.* A row is named by the digests of the key and of the content, which covers the
 //!   principal. Two shards may each have seen the key with other content, and their merge keeps
 //!   both responses.
 //! - *Expiry.* A response is returned for [`SessionLimits::ttl_ms`] of log time after it was
 //!   stored. After that, the key is new again.
-//! - *Limits.* New keys are rejected at [`SessionLimits::bytes_max`], and those of a principal once
-//!   it uses as much as the table has free. Live rows are never evicted.
+//! - *Limits.* New keys are rejected at [`SessionLimits::idempotency_bytes_max`], and those of a
+//!   principal once it uses as much as the table has free. Live rows are never evicted.
 //!
 //! A row is its format (1), the log time at which it was stored (8 bytes, little-endian), and a
 //! cached response without a client.
@@ -97,6 +97,17 @@ struct IndexedRow {
     bytes: u32,
 }
 
+/// What a shard's table of idempotency keys holds, including expired rows that are not removed yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IdempotencyUsage {
+    /// The size of the rows with the overhead of each, which is about the memory of their index.
+    pub bytes: u64,
+    /// The most of those bytes that belong to one principal.
+    pub principal_bytes: u64,
+    /// When the oldest row expires, in Unix milliseconds of log time; 0 without rows.
+    pub next_expiry_ms: u64,
+}
+
 /// The index of a shard's rows of idempotency keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IdempotencyTable {
@@ -114,9 +125,12 @@ impl IdempotencyTable {
         Self { limits, rows, by_age, bytes: 0, principals }
     }
 
-    /// Returns the size of the rows in bytes, with the overhead of each.
-    pub fn bytes(&self) -> u64 {
-        self.bytes
+    pub fn usage(&self) -> IdempotencyUsage {
+        IdempotencyUsage {
+            bytes: self.bytes,
+            principal_bytes: self.principals.values().copied().max().unwrap_or(0),
+            next_expiry_ms: self.by_age.first().map_or(0, |it| it.0.millis() + self.limits.ttl_ms),
+        }
     }
 
     /// Indexes a stored row. Rows may be loaded in any order.
@@ -144,8 +158,8 @@ impl IdempotencyTable {
         Ok(())
     }
 
-    /// Checks a write at log time `now`, without changing the table.
-    pub fn admit(&self, write: &KeyedWrite, now: LogTime) -> SessionCheck {
+    /// Checks a write of feature level `level` at log time `now`, without changing the table.
+    pub fn admit(&self, write: &KeyedWrite, now: LogTime, level: u32) -> SessionCheck {
         let with_content = |byte| KeyedWrite { content: [byte; CONTENT_DIGEST_BYTES], ..*write };
         let same_key = self.rows.range(with_content(0).write_key()..=with_content(255).write_key());
         let (own_id, mut is_used) = (write.write_key(), false);
@@ -157,13 +171,14 @@ impl IdempotencyTable {
                 is_used = true;
             }
         }
-        let free = self.limits.bytes_max.saturating_sub(self.bytes);
+        let bytes_max = self.limits.idempotency_bytes_max(level);
+        let free = bytes_max.saturating_sub(self.bytes);
         let own = write.principal.and_then(|it| self.principals.get(&it).copied()).unwrap_or(0);
         let full = |limit| SessionCheck::Rejected(Rejection::SessionsFull(limit));
         if is_used {
             SessionCheck::Rejected(Rejection::IdempotencyKeyReused)
         } else if free == 0 {
-            full(SessionLimitExceeded::IdempotencyTable { bytes: self.limits.bytes_max })
+            full(SessionLimitExceeded::IdempotencyTable { bytes: bytes_max })
         } else if own >= free {
             full(SessionLimitExceeded::IdempotencyQuota { own, free })
         } else {

@@ -89,7 +89,7 @@ pub use decisions::{Decision, DecisionTable};
 pub use error::{ApplyError, DecodeError};
 pub use execute::check_write;
 pub use expiry::{decode_expiry_key, expiry_key};
-pub use idempotency::KeyedWrite;
+pub use idempotency::{IdempotencyUsage, KeyedWrite};
 pub use intents::{Holder, IntentTable};
 pub use log_time::{CLOCK_SKEW_MAX_MS, LogTime, median, next_stamp, stamp_after};
 pub use machine::{AppliedEntry, StateMachine};

@@ -17,6 +17,7 @@ use super::{
     command::{self, PrincipalTag},
     error::{ApplyError, DecodeError},
     execute,
+    idempotency::IdempotencyUsage,
     leases::LeaseHints,
     log_time::LogTime,
     map_state::MapState,
@@ -169,12 +170,12 @@ impl StateMachine {
         }
     }
 
-    /// Returns the bytes that idempotency keys take of their table's limit.
+    /// Returns what the table of idempotency keys holds.
     #[must_use]
-    pub fn idempotency_bytes(&self) -> u64 {
+    pub fn idempotency_usage(&self) -> IdempotencyUsage {
         match &self.group {
-            GroupState::Shard { state, .. } => state.idempotency.bytes(),
-            GroupState::Meta(_) => 0,
+            GroupState::Shard { state, .. } => state.idempotency.usage(),
+            GroupState::Meta(_) => IdempotencyUsage::default(),
         }
     }
 

@@ -22,7 +22,7 @@
 use std::collections::{BTreeMap, VecDeque, btree_map::Entry};
 
 use bytes::Bytes;
-use quorate_proto::{limits, raft::v1::CommandOperation};
+use quorate_proto::{limits, raft::v1::CommandOperation, version::REPEAT_LEVEL};
 use quorate_storage::RowKey;
 
 use super::{
@@ -67,6 +67,13 @@ impl SessionLimits {
         bytes_max: 16 << 20,
         expired_rows_per_entry: 32,
     };
+
+    /// Returns the size of the table of idempotency keys at which a command of feature level
+    /// `level` is rejected. From level 8, a principal's half holds over 1,000 writes a second.
+    #[must_use]
+    pub fn idempotency_bytes_max(&self, level: u32) -> u64 {
+        if level >= REPEAT_LEVEL { 16 * self.bytes_max } else { self.bytes_max }
+    }
 }
 
 /// The session fields of a command.

@@ -148,7 +148,9 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     fn admit(&self, identity: &Identity<'_>) -> SessionCheck {
         match identity {
             Identity::Session(it) => self.state.sessions.admit(it, self.position.log_time),
-            Identity::Keyed(it) => self.state.idempotency.admit(it, self.position.log_time),
+            Identity::Keyed(it) => {
+                self.state.idempotency.admit(it, self.position.log_time, self.position.level)
+            }
         }
     }
 

@@ -72,8 +72,10 @@ metrics! {
         replication_lag_entries: gauge,
         /// Sessions stored by the replicas of this node.
         sessions: gauge,
-        /// Size of the fullest table of idempotency keys on this node. The limit is 16 MiB.
+        /// Size of the fullest table of idempotency keys on this node. The limit is 256 MiB.
         idempotency_table_bytes: gauge,
+        /// How near a shard led here is to refusing idempotency keys, which it does at 100.
+        idempotency_used_percent: gauge,
         /// Snapshots successfully sent to followers.
         snapshots_sent: counter,
         /// Open inbound gRPC connections.

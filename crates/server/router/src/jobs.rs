@@ -32,11 +32,13 @@ pub enum Job {
     CrdtSettling,
     /// Moves large values that were written below cluster version 6 to rows of their own.
     ValueSeparation,
+    /// Removes the expired idempotency keys that writes have not removed.
+    IdempotencyExpiry,
 }
 
 impl Job {
     /// The values of the label `task`, in the order of the variants. Prometheus reserves `job`.
-    const LABELS: [&str; 8] = [
+    const LABELS: [&str; 9] = [
         "key_expiry",
         "retention",
         "lease_expiry",
@@ -45,6 +47,7 @@ impl Job {
         "txn_recovery",
         "crdt_settling",
         "value_separation",
+        "idempotency_expiry",
     ];
 }
 

@@ -24,6 +24,7 @@
 //! | [`led`], [`proposal`] | A shard that this node leads, and proposing a command to it |
 //! | [`jobs`] | Logging and counting the failures of background jobs |
 //! | [`history_mark`] | Whether a rollback has discarded a client's position |
+//! | [`idempotency`] | How full the tables of idempotency keys are |
 //! | [`members`] | Liveness and load of other nodes, from gossip |
 //! | [`context`], [`stream`] | Per-request state: deadline, identity, position in a Pipeline |
 //! | [`outcome`] | What a failure says about whether a write was applied |
@@ -50,6 +51,7 @@ pub mod cut;
 pub mod demands;
 pub mod forward;
 pub mod history_mark;
+pub mod idempotency;
 mod intents;
 pub mod jobs;
 pub mod keyspace;

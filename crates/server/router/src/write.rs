@@ -177,6 +177,12 @@ async fn write_to(
                     Box::pin(quota::check_exempt(node_ctx, context, keyspace, shard, command))
                         .await?;
                 }
+                if command.keyed().is_some()
+                    && let Err(full) = crate::idempotency::check_memory(node_ctx, shard)
+                    && !Box::pin(is_replay(node_ctx, context, shard, command)).await
+                {
+                    return Err(full);
+                }
                 node_ctx.check_quorum(owner)?;
                 node_ctx.check_disks(GroupId(owner.id), command.may_use_reserve())?;
                 shard.stats.accesses.record(command.key());

@@ -97,7 +97,9 @@ impl Health {
         let etcd = self.cell.get().map(|node_ctx| etcd_warnings(&node_ctx)).unwrap_or_default();
         let name = self.cell.get().and_then(|node_ctx| name_warning(&node_ctx));
         let shed = self.cell.get().map(|it| it.metrics.shed.warnings()).unwrap_or_default();
-        [self.warnings.load().to_vec(), etcd, Vec::from_iter(name), shed].concat()
+        let keys = self.cell.get().and_then(|it| quorate_router::idempotency::warning(&it));
+        [self.warnings.load().to_vec(), etcd, Vec::from_iter(name), shed, Vec::from_iter(keys)]
+            .concat()
     }
 
     /// Checks that the event loops and the disk are making progress.

@@ -16,6 +16,7 @@
 //! | [`lease`] | Leases and locks |
 //! | `expiry` | Finding due keys, and deleting them at a limited rate |
 //! | `retention` | Setting modes; starting, stopping and trimming the change history |
+//! | `idempotency` | Freeing expired idempotency keys once writes have stopped |
 //! | `import` | Sending imported rows to their shards, and waiting for a mode |
 //! | `listing` | The prepared transactions of a node and of the cluster |
 //! | `metrics`, `gauges` | Metrics |
@@ -27,6 +28,7 @@ mod commit;
 mod environment;
 mod expiry;
 mod gauges;
+mod idempotency;
 mod import;
 pub mod lease;
 mod listing;

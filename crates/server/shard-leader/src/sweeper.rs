@@ -1,5 +1,5 @@
 //! Drives the background jobs of the shards that this node leads: recovery of transactions, expiry
-//! of keys, retention of changes, leases, and the separation of values.
+//! of keys, retention of changes, leases, idempotency keys, and the separation of values.
 //!
 //! It follows the engine's reports of changed replicas, and polls only the memory of shards that
 //! have work ahead. It sends nothing to the others, so they stay quiescent.
@@ -15,11 +15,11 @@ use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 
 use crate::environment::DataContext;
 use crate::expiry::KeyExpiry;
-use crate::gauges;
 use crate::lease::{GRACE, LeaseJobs};
 use crate::passes::Passes;
 use crate::retention::Retention;
 use crate::separation::Separation;
+use crate::{gauges, idempotency};
 
 /// The pause after changes. Every step of a transaction is one, and none is urgent here.
 const CHANGE_PAUSE: Duration = Duration::from_millis(10);
@@ -96,6 +96,7 @@ impl Sweeper {
         self.separation.examine(group, led.as_ref(), &mut self.passes);
         if let Some(led) = led {
             self.ctx.protocol.sweep(group);
+            idempotency::examine(&led, &mut self.passes);
             self.retention.examine(&led, &mut self.passes);
         }
     }
@@ -111,8 +112,8 @@ impl Sweeper {
         match job {
             Job::KeyExpiry => self.keys.examine(group, led.as_ref(), &self.passes),
             Job::Retention => self.retention.poll_soon(group),
-            // A failed search starts again when all shards are next examined.
-            Job::ValueSeparation => {}
+            // A failed pass starts again when all shards are next examined.
+            Job::ValueSeparation | Job::IdempotencyExpiry => {}
             _ => self.leases.examine(group, led.as_ref()),
         }
     }

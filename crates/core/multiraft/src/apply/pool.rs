@@ -542,7 +542,10 @@ impl Applier {
         let Some(machine) = &self.machine else { return };
         let sessions = machine.sessions().map_or(0, |table| table.len() as u64);
         stats.sessions.store(sessions, Ordering::Relaxed);
-        stats.idempotency_bytes.store(machine.idempotency_bytes(), Ordering::Relaxed);
+        let keys = machine.idempotency_usage();
+        stats.idempotency_bytes.store(keys.bytes, Ordering::Relaxed);
+        stats.idempotency_user_bytes.store(keys.principal_bytes, Ordering::Relaxed);
+        stats.idempotency_expiry_ms.store(keys.next_expiry_ms, Ordering::Relaxed);
     }
 }
 

@@ -59,6 +59,10 @@ pub struct ShardStats {
     pub sessions: AtomicU64,
     /// Bytes in the shard's table of idempotency keys.
     pub idempotency_bytes: AtomicU64,
+    /// The most of those bytes that belong to one user.
+    pub idempotency_user_bytes: AtomicU64,
+    /// When the oldest idempotency key expires, in Unix milliseconds; 0 without any.
+    pub idempotency_expiry_ms: AtomicU64,
     /// Bytes received of the latest snapshot.
     pub received_bytes: AtomicU64,
     /// Bytes copied to the children of a split or merge.

@@ -23,7 +23,8 @@ const IDLE_TIME: Duration = Duration::from_secs(5 * 60);
 /// That time for a boundary that the next day's peak may need again.
 const CYCLE_TIME: Duration = Duration::from_secs(30 * 60 * 60);
 
-/// Half of the bytes that one user's idempotency keys may take in a shard.
+/// Half of the bytes that one user's idempotency keys may take in a shard however short of memory
+/// its leader is.
 const IDEMPOTENCY_BYTES_MAX: u64 = 4 << 20;
 
 /// Starts the merges that are due.

@@ -10,6 +10,7 @@ use quorate_proto::version::IDEMPOTENCY_LEVEL;
 use quorate_storage::RowKind;
 
 use super::build::*;
+use super::build_history::at_version;
 use super::sessions::{add_in, done, rejection};
 use crate::command::{self as commands, set_principal};
 use crate::{
@@ -57,7 +58,7 @@ fn a_repeat_gets_the_first_result_until_the_key_expires() {
     shard.now_ms += SMALL.ttl_ms;
     shard.apply(&write(vec![delete("n")]));
     assert_eq!(shard.rows.of_kind(RowKind::Session).count(), 0);
-    assert_eq!(shard.machine.idempotency_bytes(), 0);
+    assert_eq!(shard.machine.idempotency_usage().bytes, 0);
 }
 
 #[test]
@@ -87,7 +88,7 @@ fn a_key_belongs_to_one_content_and_one_user() {
 fn a_full_table_refuses_new_keys_and_leaves_sessions_alone() {
     let mut shard = Shard::new(SessionLimits { bytes_max: 1_000, ..SMALL });
     let mut keys = 0;
-    while shard.machine.idempotency_bytes() < 1_000 {
+    while shard.machine.idempotency_usage().bytes < 1_000 {
         done(shard.apply(&count(&keys.to_string())));
         keys += 1;
     }
@@ -110,6 +111,35 @@ fn one_user_leaves_room_for_another() {
         Rejection::SessionsFull(SessionLimitExceeded::IdempotencyQuota { .. })
     ));
     assert!(done(shard.apply(&of_user(2, count("new")))).applied);
+}
+
+#[test]
+fn the_table_is_larger_only_for_commands_of_level_8() {
+    let mut shard = Shard::new(SessionLimits { bytes_max: 1_000, ..SMALL });
+    let mut keys = 0;
+    while shard.machine.idempotency_usage().bytes < 16_000 {
+        done(shard.apply(&at_version(8, count(&keys.to_string()))));
+        keys += 1;
+    }
+    for (version, bytes) in [(7, 1_000), (8, 16_000)] {
+        let full = Rejection::SessionsFull(SessionLimitExceeded::IdempotencyTable { bytes });
+        assert_eq!(rejection(shard.apply(&at_version(version, count("new")))), full);
+        assert!(done(shard.apply(&at_version(version, count("0")))).replayed);
+    }
+}
+
+#[test]
+fn a_user_has_room_for_1000_writes_a_second() {
+    let limits = SessionLimits::LEVEL_1;
+    let mut shard = Shard::new(limits);
+    // The revisions of a restored keyspace are the longest.
+    shard.index = 1 << 52;
+    done(shard.apply(&of_user(1, at_version(8, count("a")))));
+    let usage = shard.machine.idempotency_usage();
+    assert_eq!(usage.principal_bytes, usage.bytes);
+    assert_eq!(usage.next_expiry_ms, START_MS + limits.ttl_ms);
+    let writes = limits.idempotency_bytes_max(8) / 2 / usage.bytes;
+    assert!(writes / (limits.ttl_ms / 1_000) >= 1_000, "{usage:?}");
 }
 
 #[test]

@@ -70,6 +70,9 @@ async fn groups(node_ctx: &NodeContext, metrics: &NodeMetrics) {
     metrics.sessions.set(sessions);
     let tables = shards.values().map(|it| it.stats.idempotency_bytes.load(Ordering::Relaxed));
     metrics.idempotency_table_bytes.set(tables.max().unwrap_or(0) as i64);
+    metrics
+        .idempotency_used_percent
+        .set(quorate_router::idempotency::used_percent(node_ctx) as i64);
     metrics.replicas_damaged.set(damaged);
     let (mut apply_lag, mut replication_lag) = (0, 0);
     for (group, status) in node_ctx.engine.status().await {
