@@ -62,6 +62,10 @@ pub struct GlobalArgs {
     #[arg(skip)]
     given: Vec<String>,
 
+    /// Those of them that have an empty value.
+    #[arg(skip)]
+    pub empty: Vec<String>,
+
     /// Consistency level for reads [default: the keyspace's level, or linearizable]
     #[arg(long, global = true, value_enum, value_name = "LEVEL", hide_possible_values = false)]
     pub consistency: Option<Consistency>,
@@ -223,7 +227,13 @@ impl GlobalArgs {
     pub fn record_given(&mut self, matches: &ArgMatches) {
         let ids = matches.ids().map(clap::Id::as_str);
         let given = ids.filter(|id| matches.value_source(id) == Some(ValueSource::CommandLine));
-        self.given.extend(given.map(|id| id.replace('_', "-")));
+        for id in given {
+            let mut values = matches.try_get_raw(id).ok().flatten().into_iter().flatten();
+            if values.any(|value| value.is_empty()) {
+                self.empty.push(id.replace('_', "-"));
+            }
+            self.given.push(id.replace('_', "-"));
+        }
         if let Some((_, matches)) = matches.subcommand() {
             self.record_given(matches);
         }

@@ -40,6 +40,7 @@ mod cut;
 mod debug;
 mod del;
 mod dump;
+mod empty;
 mod etcd;
 mod expire;
 mod explain;
@@ -340,6 +341,24 @@ impl Command {
         }
     }
 
+    /// Returns where the command deletes in bulk, if it does. `txn` finds that out from its input.
+    fn deletes_in(&self, global: &GlobalArgs) -> Option<empty::Scope> {
+        use backup::BackupCommand::{Prune, Release, Restore};
+        use empty::Scope::{Backups, Cluster, Keyspace};
+        let has = |option: &str| global.has_option(option);
+        match self {
+            Command::Del(_) | Command::Revert(_) if has("prefix") => Some(Keyspace),
+            Command::Keyspace(keyspace::KeyspaceCommand::Drop(_)) | Command::Backup(Release(_)) => {
+                Some(Cluster)
+            }
+            Command::Backup(Restore(_)) if has("abandon") => Some(Cluster),
+            Command::Backup(Prune(_)) => Some(Backups),
+            Command::Mirror(_) if has("replace") || has("users") => Some(Cluster),
+            Command::Auth(_) if has("prune") => Some(Cluster),
+            _ => None,
+        }
+    }
+
     /// Returns whether the command succeeds without effect if the cluster cannot be asked.
     pub fn is_optional(&self) -> bool {
         matches!(self, Command::Admin(command) if command.is_optional())
@@ -447,6 +466,9 @@ pub fn input(command: &Command) -> Result<Vec<u8>> {
 
 /// Runs a command.
 pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
+    if let Some(scope) = command.deletes_in(&context.global) {
+        empty::check(&context.global, scope)?;
+    }
     if let Command::Cas(_)
     | Command::Expire(_)
     | Command::Append(_)

@@ -27,6 +27,8 @@ async fn a_prefix_of_any_size_is_deleted_but_not_by_accident() {
         ("prefix=a/", "confirm=true"),
         ("prefix=a/&confirm=false", "confirm=true"),
         ("prefix=&confirm=true", "the prefix is empty"),
+        ("prefix=a/&confirm=true&keyspace=", "the keyspace is empty"),
+        ("prefix=a/&confirm=true&keyspace", "the keyspace is empty"),
         ("prefix=a/&confirm=true&end=a/1", "unknown parameter"),
         ("confirm=true", "unknown parameter"),
         ("", "BAD_KEY"),

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_cli_format::records::txn::{deletes_with_empty_bound, document};
 use quorate_client::txn::CommitResponseExt as _;
 
 use super::write::{fenced, single_write};
@@ -45,7 +46,7 @@ pub struct TxnArgs {
     #[arg(default_value = "-")]
     pub file: PathBuf,
 
-    /// Allow a delete_range of all keys
+    /// Allow a delete_range with an empty prefix or bound
     #[arg(short, long)]
     pub yes: bool,
 
@@ -60,13 +61,15 @@ pub struct TxnArgs {
 }
 
 pub async fn run(context: &mut Context, args: TxnArgs) -> Result<Exit> {
-    let mut program =
-        quorate_cli_format::records::txn::document(&context.input).map_err(Failure::usage)?;
-    // Unset shell variables leave both bounds empty.
-    let mut ranges = program.lock_set().ranges.into_iter();
-    if !args.yes && ranges.any(|it| it.deletes && it.start.is_empty() && it.end.is_empty()) {
+    let mut program = document(&context.input).map_err(Failure::usage)?;
+    if program.lock_set().ranges.iter().any(|range| range.deletes) {
+        super::empty::check(&context.global, super::empty::Scope::Keyspace)?;
+    }
+    // Unset shell variables leave bounds empty.
+    if !args.yes && deletes_with_empty_bound(&context.input) {
         return Err(Failure::usage(
-            "a delete_range with empty bounds removes every key; pass --yes",
+            "a delete_range has an empty prefix or bound, which sets no limit; leave out an open \
+             bound, or pass --yes",
         ));
     }
     args.lease.attach_all(&mut program);

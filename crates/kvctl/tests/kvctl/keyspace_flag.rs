@@ -120,3 +120,33 @@ fn a_command_that_deletes_in_every_keyspace_refuses_the_flag() {
         assert!(called.stderr.contains("--keyspace does not limit"), "{called:?}");
     }
 }
+
+#[test]
+fn an_empty_argument_or_variable_redirects_no_bulk_deletion() {
+    let fake = cluster();
+    call(&fake, &["put", "a", "1"]).ends(0);
+    let with_empty = |variable: &str, words: &str| {
+        let mut command = program();
+        command.env("KVCTL_ENDPOINTS", &fake.addresses[0]).env(variable, "");
+        command.args(words.split(' ').map(|word| word.replace("NODE", &fake.addresses[0])));
+        run(command, br#"{"then": [{"op": "delete_range", "prefix": "a"}]}"#)
+    };
+    for (variable, words, named) in [
+        ("KVCTL_KEYSPACE", "del --prefix a --yes", "KVCTL_KEYSPACE"),
+        ("KVCTL_KEYSPACE", "revert --prefix a --to 1m --yes", "KVCTL_KEYSPACE"),
+        ("KVCTL_KEYSPACE", "txn", "KVCTL_KEYSPACE"),
+        ("KVCTL_LOCALITY", "keyspace drop  --yes", "the argument `name`"),
+        ("KVCTL_LOCALITY", "mirror run --replace --from NODE logs --as=", "the argument `rename`"),
+        (
+            "KVCTL_LOCALITY",
+            "backup prune absent --keep 1 --s3-profile=",
+            "the argument `s3-profile`",
+        ),
+    ] {
+        let refused = with_empty(variable, words);
+        assert!(refused.stderr.contains(&format!("{named} is empty")), "{refused:?}");
+        refused.ends(2);
+    }
+    with_empty("KVCTL_KEYSPACE", "get a").ends(0);
+    assert_eq!(with_empty("KVCTL_KEYSPACE", "-k default del --prefix a").ends(0), "1\n");
+}

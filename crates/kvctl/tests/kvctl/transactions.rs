@@ -69,6 +69,14 @@ fn deleting_every_key_needs_yes() {
     let fake = responding(true, branch(true, vec![Kind::DeleteRange(3)]));
     let program = br#"{"then": [{"op": "delete_range", "start": "", "end": ""}]}"#;
     call_with(&fake, &["txn"], program).ends(2);
+    for bounds in [r#""start": "a", "end": """#, r#""start_base64": "", "end": "b""#] {
+        let nested = format!(
+            r#"{{"else": [{{"op": "txn", "then": [{{"op": "delete_range", {bounds}}}]}}]}}"#
+        );
+        let refused = call_with(&fake, &["txn"], nested.as_bytes());
+        assert!(refused.stderr.contains("an empty prefix or bound"), "{refused:?}");
+        refused.ends(2);
+    }
     assert!(fake.state().commits.is_empty());
     call_with(&fake, &["txn", "--yes"], program).ends(0);
 }

@@ -29,10 +29,14 @@ pub(crate) async fn delete(
     backend: &dyn Backend,
     query: &Query,
 ) -> Result<Response<Bytes>, HttpError> {
-    // An unset variable in a script would otherwise delete everything.
+    // An unset variable in a script would otherwise delete everything, or in another keyspace.
     if query.bytes("prefix").is_empty() {
         let message = "the prefix is empty; to delete every key, use `kvctl del --prefix ''`";
         return Err(HttpError::invalid("prefix", message));
+    }
+    if query.is_blank("keyspace") {
+        let message = "the keyspace is empty; for the default one, omit it or use keyspace=default";
+        return Err(HttpError::invalid("keyspace", message));
     }
     if query.bytes("confirm") != "true" {
         let message = "this would delete every key with the prefix; add confirm=true to do that";

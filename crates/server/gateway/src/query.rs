@@ -46,7 +46,7 @@ pub(crate) const DELETE: Parameters = &[COMMON];
 pub(crate) const DELETE_PREFIX: Parameters = &[&[
     ("prefix", "Deletes the keys that start with this. It must not be empty."),
     ("confirm", "Must be true."),
-    ("keyspace", "The keyspace."),
+    ("keyspace", "The keyspace. If it is given, it must not be empty."),
     ("timeout", "How long each step may take; default 5s, at most 30s."),
 ]];
 pub(crate) const LIST: Parameters = &[
@@ -102,6 +102,11 @@ impl Query {
 
     pub fn bytes(&self, name: &str) -> Bytes {
         self.0.get(name).cloned().unwrap_or_default()
+    }
+
+    /// Returns whether a parameter is given, but without a value.
+    pub fn is_blank(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(Bytes::is_empty)
     }
 
     /// Returns the start and the end of the selected keys. An empty end is after all keys.

@@ -22,15 +22,33 @@ pub fn document(input: &[u8]) -> Result<Program, String> {
     if text::trim(&text).is_empty() {
         return Err("the input contains no transaction".into());
     }
-    // Leading lines stay, so that errors have the right line numbers.
-    let json = parse_json(text.trim_end().trim_end_matches('\x1a')).map_err(|e| syntax_error(&e));
-    let parsed = json.and_then(|json| program(Fields::new(json, String::new())?));
+    let parsed = read_json(&text).and_then(|json| program(Fields::new(json, String::new())?));
     match parsed.map_err(|error| escape_json_controls(&error))? {
         program if program == Program::default() => {
             Err("the transaction has no compare and no operation".into())
         }
         program => Ok(program),
     }
+}
+
+/// Returns whether a `delete_range` of a valid input has an empty prefix or bound. The program does
+/// not tell that from a bound that was left out.
+#[must_use]
+pub fn deletes_with_empty_bound(input: &[u8]) -> bool {
+    fn has_one(value: &Value) -> bool {
+        let is_empty =
+            |name: &str| value[name] == "" || value[format!("{name}_base64").as_str()] == "";
+        let branches = ["then", "else"].into_iter().filter_map(|name| value[name].as_array());
+        (value["op"] == "delete_range" && ["prefix", "start", "end"].into_iter().any(is_empty))
+            || branches.flatten().any(has_one)
+    }
+    let text = text::decode(input).ok();
+    text.and_then(|text| read_json(&text).ok()).is_some_and(|json| has_one(&json))
+}
+
+fn read_json(text: &str) -> Result<Value, String> {
+    // Leading lines stay, so that errors have the right line numbers.
+    parse_json(text.trim_end().trim_end_matches('\x1a')).map_err(|error| syntax_error(&error))
 }
 
 fn syntax_error(error: &serde_json::Error) -> String {
