@@ -49,6 +49,8 @@ x-settings: &settings
   QUORATE_METRICS_LISTEN: 0.0.0.0:7451
   QUORATE_MEMORY: ${NODE_MEMORY:-512MiB}
   QUORATE_LOG: ${NODE_LOG:-info}
+  # Keeps an upgrade reversible; see docs/upgrades.md.
+  QUORATE_HOLD_CLUSTER_VERSION: ${HOLD_CLUSTER_VERSION:-false}
   # Required to listen on non-loopback addresses without TLS.
   QUORATE_INSECURE: "true"
 

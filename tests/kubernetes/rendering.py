@@ -60,6 +60,13 @@ class Chart(unittest.TestCase):
         one, other = (render(f"{it}=config.max-watches=9") for it in ("--set", "--set-json"))
         self.assertEqual(one["StatefulSet"], other["StatefulSet"])
 
+    def test_the_cluster_version_is_held_on_request_and_not_by_a_key(self) -> None:
+        self.assertNotRegex(json.dumps(render()["StatefulSet"]), "(?i)hold.cluster.version")
+        pod = render("--set=holdClusterVersion=true")["StatefulSet"]["spec"]["template"]
+        [node] = pod["spec"]["containers"]
+        self.assertIn({"name": "QUORATE_HOLD_CLUSTER_VERSION", "value": "true"}, node["env"])
+        self.assertNotIn("hold-cluster-version", pod["metadata"]["annotations"]["quorate/config"])
+
     def test_readiness_covers_traffic_and_rollouts_but_not_the_peers(self) -> None:
         objects = render()
         spec = objects["StatefulSet"]["spec"]
@@ -232,6 +239,7 @@ class Chart(unittest.TestCase):
             "replicas=2": "/replicas",
             "config.expect=3": "managed by the chart",
             "config.rollout-id=a": "managed by the chart",
+            "config.hold-cluster-version=true": "managed by the chart",
             "tls.enabled=false": "authentication needs TLS",
             "tls.source=existing": "needs tls.existing.",
             "etcdListeners.a=7401": "is taken",

@@ -17,6 +17,10 @@ pub const SHAPE_LEVEL: u32 = 3;
 /// principals.
 pub const AUTH_LEVEL: u32 = 4;
 
+/// The lowest cluster version that a node can keep from rising. A cluster that is founded while a
+/// member is unreachable starts below it, and must not stay there.
+pub const HOLDABLE_LEVEL: u32 = 4;
+
 /// The feature level that introduces named keyspaces, appends and read replicas.
 pub const KEYSPACE_LEVEL: u32 = 5;
 

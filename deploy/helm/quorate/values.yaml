@@ -24,6 +24,9 @@ acknowledge: []
 autoReplace: true
 # Whether empty nodes may found a cluster. Has no effect once the cluster has formed.
 allowFounding: true
+# Whether the cluster version stays as it is, so that `helm rollback` can undo an upgrade of the
+# image. A change restarts the pods. See docs/upgrades.md#helm.
+holdClusterVersion: false
 
 # To change these after the installation, see docs/kubernetes.md#add-storage.
 storage:

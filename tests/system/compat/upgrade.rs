@@ -2,6 +2,7 @@
 //! last node is upgraded.
 
 mod features;
+mod hold;
 pub mod keyspaces;
 mod values;
 mod workloads;

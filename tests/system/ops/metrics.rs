@@ -104,6 +104,7 @@ const CONSTANT: [(&str, &str); 86] = [
     ("quorate_shards_misplaced", "there are no labels here; `keyspaces::placement` checks it"),
     ("quorate_node_failures_tolerated", "no replica moves here; the suite `placement` checks it"),
     ("quorate_groups_at_zone_risk", "there are no zones here; the suite `placement` checks it"),
+    ("quorate_cluster_version_held", "nothing is upgraded here; `upgrade::hold` checks it"),
     ("quorate_sharding_problems", "no shard is oversized here; another test in this file has one"),
     ("quorate_gossip_members_down", "the suite `cluster::gossip` checks it"),
     ("quorate_gossip_members_unreachable", "the same"),

@@ -24,6 +24,8 @@ pub struct TransportConfig {
     /// The cluster version known at startup, or 0 (the default). Peers with a lower feature level
     /// are rejected.
     pub cluster_version: u32,
+    /// Whether this node keeps the cluster version from rising, sent in each Hello.
+    pub holds_cluster_version: bool,
     /// The configured `host:port` of each peer, tried when its last known address fails.
     pub seeds: BTreeMap<NodeId, String>,
     /// The capacity of each peer's bulk outbox, in bytes. Default 8 MiB: eight full appends.
@@ -51,6 +53,7 @@ impl TransportConfig {
             labels: BTreeMap::new(),
             etcd_urls: BTreeMap::new(),
             cluster_version: 0,
+            holds_cluster_version: false,
             seeds: BTreeMap::new(),
             bulk_queue_bytes: 8 * 1024 * 1024,
             frame_bytes_max: 1024 * 1024,

@@ -41,6 +41,8 @@ pub struct PeerHello {
     pub wire_versions: (u32, u32),
     /// The feature level of its binary.
     pub feature_version: u32,
+    /// Whether it keeps the cluster version from rising.
+    pub holds_cluster_version: bool,
     /// The version and build of its binary, for display.
     pub build: String,
     /// Its advertised address for peers.
@@ -80,6 +82,7 @@ impl TransportState {
             wire_version_min: WIRE_VERSION_MIN,
             wire_version_max: WIRE_VERSION_MAX,
             feature_version: local.feature_level,
+            holds_cluster_version: self.config.holds_cluster_version,
             build: format!("{VERSION} {}", build()),
             lane: lane.into(),
             map_epoch: self.map_epoch.load(Ordering::Relaxed),
@@ -178,6 +181,7 @@ impl TransportState {
             map_epoch: hello.map_epoch,
             wire_versions: (hello.wire_version_min, hello.wire_version_max),
             feature_version: hello.feature_version,
+            holds_cluster_version: hello.holds_cluster_version,
             build: hello.build.clone(),
             peer_address: hello.peer_address.clone(),
             client_address: hello.client_address.clone(),

@@ -72,6 +72,7 @@ discover - default: none
 expect 0 default
 auto-replace false default
 rollout-id - default: none
+hold-cluster-version false default
 secret-file - default: none
 accept-secret-file - default: none
 shards 16 node.toml:1

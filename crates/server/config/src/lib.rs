@@ -178,6 +178,11 @@ macros::settings! {
         /// wait for groups without a majority too [default: none]
         RolloutId "rollout-id" rollout_id: String => (String::new(), "none");
 
+        /// Keep the cluster version from rising, so that an upgrade can be rolled back
+        ///
+        /// The version rises once no node has this setting. It does not affect a new cluster.
+        HoldClusterVersion "hold-cluster-version" hold_cluster_version: bool = false;
+
         /// File with the secret that authenticates nodes to each other, created by `kvnode secret`
         /// [default: peers are not authenticated; a single node generates its own]
         SecretFile "secret-file" secret_file: Option<FilePath> => (None, "none");

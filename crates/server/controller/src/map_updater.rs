@@ -36,7 +36,7 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use self::version::min_feature_level;
+use self::version::{min_feature_level, next_version};
 use crate::context::propose;
 use crate::peers::{ConnectedPeers, peer_targets};
 use crate::reconciler::ReplicaReconciler;
@@ -257,8 +257,9 @@ impl MapUpdater {
                 remove_expired_holds(&mut next, time::now(&self.node_ctx).millis());
             }
         }
-        let level = min_feature_level(&next.nodes, self.node_ctx.config.node_id, &connected);
-        next.cluster_version = next.cluster_version.max(level);
+        let (own, holds) =
+            (self.node_ctx.config.node_id, self.node_ctx.config.hold_cluster_version);
+        next.cluster_version = next_version(&next, own, holds, &connected);
         let mut next = self.with_details(next);
         if next == *map.proto() && !needs_run(&self.node_ctx, &next) {
             return None;

@@ -66,6 +66,8 @@ metrics! {
         node_failures_tolerated: gauge,
         /// Groups that would lose quorum if one of several zones failed, per this node's map.
         groups_at_zone_risk: gauge,
+        /// 1 while this node's --hold-cluster-version keeps the cluster version from rising.
+        cluster_version_held: gauge,
         /// Largest apply lag on this node, in entries.
         apply_lag_entries: gauge,
         /// Largest number of entries that a follower of a group led here has not acknowledged.

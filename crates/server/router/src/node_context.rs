@@ -24,6 +24,7 @@ use quorate_proto::v1::{
     Failure, JournalStatus, MapReplica, MapShard, NodePhase, ReadLevel, Reason, Receipt,
     SessionToken, ShardingProblem,
 };
+use quorate_proto::version::{HOLDABLE_LEVEL, feature_level};
 use quorate_raft::{GroupId, Index, NodeId, ReplicaId, Term};
 use quorate_state_machine::Map;
 use quorate_state_machine::SessionIdGenerator;
@@ -142,6 +143,14 @@ impl NodeContext {
         self.map.get().ok_or_else(|| {
             self.failure(Reason::Starting, "the cluster has no map yet; it is being formed")
         })
+    }
+
+    /// Returns the cluster version if this node keeps it from rising.
+    #[must_use]
+    pub fn held_cluster_version(&self) -> Option<u32> {
+        let version = self.map.get()?.cluster_version();
+        let could_rise = (HOLDABLE_LEVEL..feature_level()).contains(&version);
+        (self.config.hold_cluster_version && could_rise).then_some(version)
     }
 
     /// Describes the journals of CRDT shards.

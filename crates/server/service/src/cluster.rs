@@ -119,6 +119,7 @@ impl ClusterService {
                 status.journals = node_ctx.journal_statuses();
             }
             status.sharding_problems.clone_from(&node_ctx.sharding_problems.lock());
+            status.held_cluster_version = node_ctx.held_cluster_version().unwrap_or(0);
             let clocks = node_ctx.clocks.recent_ms(node_ctx.clock.moment());
             if let Some(map) = node_ctx.map.get() {
                 let nodes = map.proto().nodes.iter().filter(|node| !node.is_gone());

@@ -43,7 +43,7 @@
   {{- $listener := printf "%s:%d=%s" $any (int $port) $keyspace -}}
   {{- $_ := set $own "etcd-listen" (append (dig "etcd-listen" list $own) $listener) -}}
 {{- end -}}
-{{- $reserved := splitList " " "data-dir name rollout-id node-id expect join initial-cluster advertise advertise-client etcd-listen" -}}
+{{- $reserved := splitList " " "data-dir name rollout-id hold-cluster-version node-id expect join initial-cluster advertise advertise-client etcd-listen" -}}
 {{- /* config.replicas is in NAME-founders, so that a change restarts no pod. */ -}}
 {{- /* For the same reason, JSON gives a number of --set the type that it has under --reuse-values. */ -}}
 {{- range $key, $value := omit .Values.config "replicas" | toJson | fromJson -}}

@@ -74,6 +74,10 @@ spec:
             - name: QUORATE_ROLLOUT_ID
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['controller-revision-hash']"}
+            {{- if .Values.holdClusterVersion }}
+            # An older image only warns about an unknown variable, but rejects an unknown key.
+            - {name: QUORATE_HOLD_CLUSTER_VERSION, value: "true"}
+            {{- end }}
             - name: QUORATE_ADVERTISE
               value: $(QUORATE_NAME).{{ include "quorate.peersHost" . }}:7501
             - name: QUORATE_ADVERTISE_CLIENT

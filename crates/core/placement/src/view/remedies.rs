@@ -32,6 +32,7 @@ pub(super) enum Cause {
     OversizedShard,
     UnevenLoad,
     ShardLimit,
+    VersionHeld,
     Gap(GapKind),
 }
 
@@ -174,6 +175,11 @@ impl Cause {
                 Notice,
                 "This matters only if the node nears its capacity. Spread the requests over more \
                  keys or hash tags, or let followers serve the reads.",
+            ),
+            Self::VersionHeld => (
+                Notice,
+                "The upgrade can still be rolled back, and its new features are off. To finish it, \
+                 restart each node without the setting; see docs/upgrades.md.",
             ),
             Self::ShardLimit => (
                 Warning,

@@ -134,6 +134,7 @@ impl ClusterView {
         }
         add(Cause::Journal, self.journal_problems());
         add(Cause::Change, self.changes());
+        add(Cause::VersionHeld, self.version_hold().into_iter().collect());
         add(Cause::UnderReplicated, self.map.iter().filter_map(kept::describe).collect());
         add(Cause::Keyspace, self.keyspace_problems());
         let mut by_factor: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
@@ -169,6 +170,17 @@ impl ClusterView {
             add(Cause::Gap(kind), vec![text]);
         }
         problems
+    }
+
+    /// Names the nodes that keep the cluster version from rising.
+    fn version_hold(&self) -> Option<String> {
+        let held = |node: &NodeView| node.status.as_ref().map_or(0, |it| it.held_cluster_version);
+        let names = self.named(|node| held(node) > 0)?;
+        let version = self.nodes.iter().map(held).max()?;
+        Some(format!(
+            "VERSION_HELD: the cluster stays at version {version} (--hold-cluster-version on \
+             {names})"
+        ))
     }
 
     /// Returns what the leader of the meta group reports. A deposed one may still report its own.

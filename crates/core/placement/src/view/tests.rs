@@ -215,6 +215,19 @@ fn the_sharding_problems_of_the_meta_leader_are_shown_and_leave_the_cluster_heal
 }
 
 #[test]
+fn a_held_cluster_version_is_one_notice() {
+    let mut answers = healthy_three();
+    for answer in &mut answers[1..] {
+        answer.status.as_mut().unwrap().held_cluster_version = 7;
+    }
+    let view = ClusterView::new(answers, Some(map(2)));
+    let text = "VERSION_HELD: the cluster stays at version 7 (--hold-cluster-version on n2 n3)";
+    assert_eq!(view.problems(), [text]);
+    assert_eq!(view.overview().problems[0].severity(), ProblemSeverity::Notice);
+    assert!(view.healthy());
+}
+
+#[test]
 fn without_a_report_the_voters_are_those_of_the_map() {
     let mut map = map(1);
     map.shards[0].replicas[2].role = 1;

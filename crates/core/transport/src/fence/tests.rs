@@ -68,6 +68,7 @@ impl Scene {
             map_epoch: 0,
             wire_versions: (1, 1),
             feature_version: 1,
+            holds_cluster_version: false,
             build: String::new(),
             peer_address: String::new(),
             client_address: String::new(),

@@ -43,6 +43,7 @@ pub async fn run(
             tolerance(&metrics.node, map.proto());
         }
         metrics.set_sharding_problems(&node_ctx.sharding_problems.lock());
+        metrics.node.cluster_version_held.set(node_ctx.held_cluster_version().is_some().into());
         let unproven = &metrics.node.peer_calls_unproven;
         unproven.inc_by(service.auth_failures().saturating_sub(unproven.get()));
         clock_offsets(&metrics, &node_ctx.clocks);

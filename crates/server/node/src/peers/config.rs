@@ -32,6 +32,7 @@ pub(crate) fn transport_config(config: &Config, nodes: usize) -> TransportConfig
         name: config.name.clone(),
         labels: config.locality.clone(),
         etcd_urls: config.announced_etcd_urls(),
+        holds_cluster_version: config.hold_cluster_version,
         seeds: config.initial_cluster.iter().map(|(node, at)| (*node, at.to_string())).collect(),
         ..own
     }
