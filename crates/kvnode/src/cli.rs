@@ -16,7 +16,7 @@ use crate::dev::{self, DevArgs};
 use crate::health_probe::{self, ProbeKind};
 use crate::inspect::{self, InspectArgs};
 use crate::recover::{self, RecoverCommand};
-use crate::telemetry;
+use crate::{reload, telemetry};
 
 /// The Quorate server: a sharded, Raft-replicated key-value store
 #[derive(Debug, Parser)]
@@ -221,10 +221,17 @@ fn run(cli: Cli) -> Result<u8, Fatal> {
 
 fn start(args: StartArgs) -> Result<(), Fatal> {
     let environment = Environment::from_process();
-    let resolved = resolve(args.settings, &environment).map_err(Fatal::unless_passing)?;
-    resolved.config.validate().map_err(usage)?;
-    telemetry::init(&resolved.config.log_filter, resolved.config.log_format)
+    let (flags, variables) = (args.settings, environment.clone());
+    let read = move || -> Result<Resolved, Fatal> {
+        let resolved = resolve(flags.clone(), &variables).map_err(Fatal::unless_passing)?;
+        resolved.config.validate().map_err(usage)?;
+        Ok(resolved)
+    };
+    let resolved = read()?;
+    let filter = telemetry::init(&resolved.config.log_filter, resolved.config.log_format)
         .map_err(Fatal::Usage)?;
+    reload::on_hangup(resolved.settings, filter, read)
+        .map_err(|error| Fatal::Bug(format!("cannot handle SIGHUP: {error}")))?;
     for warning in environment.warnings() {
         tracing::warn!("{warning}");
     }

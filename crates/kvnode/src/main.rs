@@ -8,6 +8,7 @@ mod dev;
 mod health_probe;
 mod inspect;
 mod recover;
+mod reload;
 mod seeded;
 mod telemetry;
 

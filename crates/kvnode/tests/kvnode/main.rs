@@ -7,4 +7,5 @@ mod connections;
 mod dev;
 mod inspect;
 mod log;
+mod reload;
 mod support;

@@ -18,6 +18,7 @@
 //! | `directories` | Detecting a replaced data or audit directory | Disk |
 //! | `audit` | The audit log, if enabled | Disk |
 //! | `log` | Log output | Standard error |
+//! | `reload`, in `kvnode` | Reading the settings again on SIGHUP | Disk |
 //! | Blocking pools | 16 reads, 8 scans, snapshots, DNS lookups, planning, disk probe | Disk, DNS |
 //!
 //! # Queues
