@@ -216,6 +216,14 @@ impl RequestContext {
         }
     }
 
+    /// The trace id in the caller's trace context, if that has a valid one.
+    #[must_use]
+    pub fn trace_id(&self) -> Option<&str> {
+        let id = self.traceparent.as_deref()?.split('-').nth(1)?;
+        let is_hex = id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit());
+        (is_hex && id.bytes().any(|it| it != b'0')).then_some(id)
+    }
+
     /// The time that is left until the deadline.
     #[must_use]
     pub fn remaining(&self) -> Duration {
@@ -441,6 +449,19 @@ mod tests {
             stream.of_operation(&mut operation, slot.into()).request_id
         });
         assert_eq!(ids, ["s/7", "x", "s/7"]);
+    }
+
+    #[test]
+    fn only_a_valid_trace_id_is_shown() {
+        let shown = |id: &str| {
+            let traceparent = Some(format!("00-{id}-00000000000000a1-01"));
+            let context = RequestContext { traceparent, ..RequestContext::internal() };
+            context.trace_id().map(str::to_owned)
+        };
+        assert_eq!(shown(&"a1".repeat(16)), Some("a1".repeat(16)));
+        for bad in ["a1".repeat(15), "0".repeat(32), "\n".repeat(32), String::new()] {
+            assert_eq!(shown(&bad), None, "{bad:?}");
+        }
     }
 
     #[test]

@@ -158,7 +158,17 @@ impl Drop for ActiveRequest {
             let stages = self.context.stages.lock();
             let stages = stages.iter().map(|(stage, after)| format!("{stage} {after:.1?}"));
             let stages = format!("[{}]", stages.collect::<Vec<_>>().join(", "));
-            tracing::warn!(method, code, request_id, ?took, stages, hops, "request: slow");
+            let trace_id = self.context.trace_id();
+            tracing::warn!(
+                method,
+                code,
+                request_id,
+                trace_id,
+                ?took,
+                stages,
+                hops,
+                "request: slow"
+            );
         }
     }
 }
