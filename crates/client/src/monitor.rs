@@ -28,7 +28,7 @@ impl Client {
     methods! {
         /// Returns the problems of the cluster with their remedies, its nodes and its shards.
         overview = get_overview(GetOverviewRequest) -> GetOverviewResponse;
-        /// Returns request rates, hot shards and keys, slow requests and awaited locks.
+        /// Returns request rates, the causes of the load, slow requests and awaited locks.
         activity = get_activity(GetActivityRequest) -> GetActivityResponse;
         /// Lists starts, lost links, elections and changes of the map.
         events = list_events(ListEventsRequest) -> ListEventsResponse;

@@ -107,9 +107,11 @@ fn without_digests(mut status: GetStatusResponse) -> Value {
 
 fn without_keys(mut activity: GetActivityResponse) -> Value {
     (activity.hot_keys, activity.locks) = Default::default();
+    (activity.users, activity.addresses, activity.prefixes) = Default::default();
     for slow in &mut activity.slow_requests {
         // Clients choose these, and may put a key there.
         slow.request_id.clear();
+        slow.trace_id.clear();
         slow.user.clear();
     }
     to_json("GetActivityResponse", &activity)

@@ -107,6 +107,21 @@ impl ConnectionAcceptor {
         }
     }
 
+    /// Returns the name of the user whose valid credentials a client's request has.
+    pub(crate) fn user_name(
+        &self,
+        request: &Parts,
+        api: Api,
+        connection: &Caller,
+    ) -> Option<String> {
+        let (Audience::Clients(cell) | Audience::Shared(cell)) = &self.audience else {
+            return None;
+        };
+        let caller = Caller { token: token_of(request, api), ..connection.clone() };
+        caller.token.as_deref().map_or(Ok(()), check_token_length).ok()?;
+        Some(cell.authorizer.viewer(Some(&caller)).ok()??.name.clone())
+    }
+
     /// Checks a request's headers. Returns its caller, and whether it entitles its connection to a
     /// slot. A method without an access rule is always rejected.
     pub(crate) fn screen(

@@ -18,7 +18,7 @@ use quorate_admission::{Budget, Permit};
 use quorate_auth::Caller;
 use quorate_proto::method::Method;
 use quorate_proto::v1::Failure;
-use quorate_router::metrics::ShedReason;
+use quorate_router::metrics::{Arrival, ShedReason};
 use quorate_service::middleware::RequestTracker;
 use tonic::{Code, Status};
 
@@ -89,6 +89,27 @@ impl Entrance {
 
     /// Takes the steps that need only the headers, and returns the caller.
     pub(crate) fn admit(
+        &self,
+        entry: &mut Entry,
+        head: &Parts,
+        profile: &mut RequestProfile,
+    ) -> Result<Arc<Caller>, Status> {
+        let admitted = self.check_headers(entry, head, profile);
+        // No handler will see the request, but a flood of them is still a load.
+        if admitted.is_err() && !self.acceptor.is_peer_call(head) {
+            self.slot.metrics().sample.offer(|| Arrival {
+                method: profile.method,
+                request: &(),
+                keyspace: None,
+                user: self.acceptor.user_name(head, profile.api, &self.caller),
+                address: self.caller.address,
+                is_refused: true,
+            });
+        }
+        admitted
+    }
+
+    fn check_headers(
         &self,
         entry: &mut Entry,
         head: &Parts,

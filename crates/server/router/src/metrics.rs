@@ -1,7 +1,9 @@
 //! Request and load-shedding metrics.
 
+mod keyspaces;
 mod recent;
 mod requests;
+mod sample;
 mod shed;
 
 use std::fmt;
@@ -11,8 +13,10 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use quorate_metrics::{metrics, registered};
 
+pub use keyspaces::KeyspaceRequests;
 pub use recent::{FinishedRequest, RecentRequests};
 pub use requests::Requests;
+pub use sample::{Arrival, RequestSample, SampledLoad};
 pub use shed::{ShedCounts, ShedReason};
 
 use crate::jobs::JobFailures;
@@ -71,6 +75,10 @@ pub struct ServiceMetrics {
     pub requests: Requests,
     /// What the Monitor service reports. It is not exported.
     pub recent: RecentRequests,
+    /// The causes of the load, for the Monitor service. It is not exported either.
+    pub sample: RequestSample,
+    /// Request counts by keyspace.
+    pub keyspaces: KeyspaceRequests,
     /// Metrics without a method label.
     pub calls: CallMetrics,
     /// The failures of background jobs.
@@ -99,6 +107,8 @@ impl ServiceMetrics {
             jobs: JobFailures::new(|task| jobs.get_or_create_owned(&[("task", task)])),
             requests: Requests::register(registry),
             recent: RecentRequests::default(),
+            sample: RequestSample::default(),
+            keyspaces: KeyspaceRequests::register(registry),
             calls: CallMetrics::register(registry),
             shed,
         }

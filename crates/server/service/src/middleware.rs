@@ -6,6 +6,7 @@
 //! routing details and the write's outcome, and converts them to a gRPC status.
 
 mod active;
+mod arrival;
 mod long_lived;
 mod request;
 mod tracker;
@@ -244,7 +245,9 @@ impl Middleware {
         request: &R,
         failure: Failure,
     ) -> Failure {
-        self.call(self.level_of(request), context.clone(), request).report(failure)
+        let mut call = self.call(self.level_of(request), context.clone(), request);
+        call.record_arrival(request, true);
+        call.report(failure)
     }
 
     /// The budget for unread responses; `None` until storage is open.
@@ -359,7 +362,9 @@ impl Middleware {
         let mut call = self.begin(None, RequestOrigin::of(&request), request.get_ref());
         let allowed = self.authorize(&mut call, request.get_ref());
         let features = request.get_ref().required_features();
-        if let Err(failure) = allowed.and_then(|()| check_features(features)) {
+        let allowed = allowed.and_then(|()| check_features(features));
+        call.record_arrival(request.get_ref(), allowed.is_err());
+        if let Err(failure) = allowed {
             return Err(call.reject(request, failure).await);
         }
         let handled = Box::pin(run(self.cell.get(), request.into_inner()));
@@ -454,9 +459,20 @@ impl Middleware {
         Ok((node_ctx, in_flight))
     }
 
+    /// Admits or refuses a request, and attributes its load either way.
+    fn enter(
+        &self,
+        call: &mut ActiveRequest,
+        request: &dyn RequestInfo,
+    ) -> Result<(Arc<NodeContext>, InFlightGuards), Failure> {
+        let entered = self.check_entry(call, request);
+        call.record_arrival(request, entered.is_err());
+        entered
+    }
+
     /// Checks permissions, phase, features and admission, in that order. The request is counted
     /// before the phase is read, so that a drain that starts later waits for it.
-    fn enter(
+    fn check_entry(
         &self,
         call: &mut ActiveRequest,
         request: &dyn RequestInfo,
@@ -472,9 +488,6 @@ impl Middleware {
             && !matches!(method, Method::KeepAlive | Method::EtcdLeaseKeepAlive);
         let node_ctx = self.check_phase(needs_ready)?;
         check_features(request.required_features())?;
-        if context.caller.is_some() {
-            self.metrics.recent.sample(request.permissions());
-        }
         let target = RequestTarget::of(request.permissions());
         let permit = node_ctx.admit(method, target, context, request.reserved_bytes())?;
         Ok((node_ctx, (guard, permit)))

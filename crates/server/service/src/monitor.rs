@@ -5,6 +5,7 @@ mod activity;
 mod events;
 mod merge;
 mod overview;
+mod sources;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,6 +93,7 @@ impl MonitorService {
             activity = GetActivityResponse { silent_node_ids, ..merge::activity(parts) };
         }
         merge::finish(&mut activity, viewer, request.local);
+        sources::finish(&mut activity, viewer, request.local);
         Ok(activity)
     }
 

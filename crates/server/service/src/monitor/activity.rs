@@ -1,4 +1,4 @@
-//! The activity of this node: an hour of rates, and the shards and keys of the last interval.
+//! The activity of this node: an hour of rates, and the load of the last interval.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
@@ -7,9 +7,10 @@ use std::time::Instant;
 use quorate_proto::duration::std_duration;
 use quorate_proto::v1::{
     ActivityPoint, AwaitedLock, Failure, GetActivityRequest, GetActivityResponse, HotKey,
-    MapNodeState, NodeActivity, ShardActivity, SlowCall,
+    LoadSource, MapNodeState, NodeActivity, ShardActivity, SlowCall,
 };
 use quorate_raft::GroupId;
+use quorate_router::metrics::SampledLoad;
 use quorate_router::node_context::NodeContext;
 
 const INTERVAL_MS: u64 = 5_000;
@@ -23,7 +24,7 @@ pub(super) struct ActivityLog {
     totals: BTreeMap<GroupId, (u64, Option<u64>)>,
     points: VecDeque<ActivityPoint>,
     shards: Vec<ShardActivity>,
-    keys: Vec<HotKey>,
+    load: SampledLoad,
 }
 
 impl ActivityLog {
@@ -36,8 +37,11 @@ impl ActivityLog {
         }
         self.current = Some((number, Instant::now()));
         let (clock_ms, seconds) = (number * INTERVAL_MS, began.elapsed().as_secs_f32().max(1.0));
-        let (point, keys) = node_ctx.metrics.recent.take(seconds);
-        self.keys = keys;
+        let point = node_ctx.metrics.recent.take(seconds);
+        self.load = node_ctx.metrics.sample.take(seconds);
+        if let Ok(map) = node_ctx.map() {
+            node_ctx.metrics.keyspaces.retain(|name| map.proto().keyspace_named(name).is_some());
+        }
         // The clock may have been set back.
         self.points.retain(|it| it.clock_ms < clock_ms);
         self.points.truncate(POINTS_MAX - 1);
@@ -86,9 +90,8 @@ impl ActivityLog {
         let since_ms = node_ctx.clock.unix_millis().saturating_sub(period_ms);
         let shard =
             |it: &ShardActivity| Some(ShardActivity { keyspace: name_of(it.shard)?, ..*it });
-        let key = |it: &HotKey| {
-            Some(HotKey { keyspace: map.keyspace_named(&it.keyspace)?.name.clone(), ..it.clone() })
-        };
+        let key = |it: &HotKey| map.keyspace_named(&it.keyspace).map(|_| it.clone());
+        let source = |it: &LoadSource| map.keyspace_named(&it.keyspace).map(|_| it.clone());
         let lock =
             |(group, it): (GroupId, _)| Some(AwaitedLock { keyspace: name_of(group.0)?, ..it });
         let slow = |it: SlowCall| {
@@ -105,7 +108,11 @@ impl ActivityLog {
                 .collect(),
             nodes: vec![NodeActivity { node_id, point: self.points.front().cloned() }],
             shards: self.shards.iter().filter_map(shard).collect(),
-            hot_keys: self.keys.iter().filter_map(key).collect(),
+            hot_keys: self.load.keys.iter().filter_map(key).collect(),
+            users: self.load.users.clone(),
+            addresses: self.load.addresses.clone(),
+            keyspaces: self.load.keyspaces.iter().filter_map(source).collect(),
+            prefixes: self.load.prefixes.iter().filter_map(source).collect(),
             slow_requests: node_ctx.metrics.recent.slow().into_iter().map(slow).collect(),
             locks: locks.into_iter().filter_map(lock).collect(),
             silent_node_ids: Vec::new(),

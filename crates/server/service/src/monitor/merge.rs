@@ -20,6 +20,10 @@ pub(super) fn activity(parts: Vec<GetActivityResponse>) -> GetActivityResponse {
         all.nodes.extend(part.nodes);
         all.shards.extend(part.shards);
         all.hot_keys.extend(part.hot_keys);
+        all.users.extend(part.users);
+        all.addresses.extend(part.addresses);
+        all.keyspaces.extend(part.keyspaces);
+        all.prefixes.extend(part.prefixes);
         all.slow_requests.extend(part.slow_requests);
         all.locks.extend(part.locks);
     }
