@@ -19,6 +19,9 @@ class Pages(ConsoleCase):
         self.link("Activity").click()
         expect(self.rows("Hot shards").first).to_contain_text("default")
         expect(self.rows("Hot keys").first).to_contain_text("hot/")
+        expect(self.rows("Load by prefix").first).to_contain_text("hot/")
+        expect(self.rows("Load by keyspace").first).to_contain_text("default")
+        expect(self.rows("Load by client address").first).to_contain_text("127.0.0.1")
         self.check_layout("activity")
         self.assertEqual([u for u in self.requests if not u.startswith(self.cluster.urls[1])], [])
 

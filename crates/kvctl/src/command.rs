@@ -105,8 +105,12 @@ How the figures are obtained:
   rates     over 5 s, at the node that the client called; a node keeps an hour of them
   errors    without invalid and denied requests
   latency   quantiles are interpolated between bounds of 1, 2, 5, 10 and so on
-  hot keys  from a sample of 256 requests per node and interval, so under load a key needs about
-            1% of them to appear; you see only keys that you may read
+  load      by user, address, keyspace, prefix and key, from a sample of 256 requests per node and
+            interval, so under load a row needs about 1% of them to appear; you see only keys and
+            prefixes that you may read, and addresses and other users with the permission security
+  prefixes  end with / or :, or else after a key's first word; each includes the longer ones
+  ranges    those of the reads and writes that name a range of keys, such as scans
+  refused   those of the reads and writes that were refused on arrival, such as by a user's limit
   slow      the slowest request of each second, from 100 ms; the last 64; a forwarded one appears
             at both nodes";
 
@@ -238,7 +242,7 @@ pub enum Command {
     Shards(WatchArgs),
     /// List the nodes: address, state, shards led, keys, bytes, disk, memory
     Nodes(WatchArgs),
-    /// Show problems with remedies, request rates, hot shards and keys, and slow requests
+    /// Show problems with remedies, request rates, the causes of the load, and slow requests
     #[command(after_long_help = TOP_NOTES)]
     Top(monitor::TopArgs),
     /// Collect information for a bug report

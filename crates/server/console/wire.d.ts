@@ -112,13 +112,17 @@ interface Activity {
   nodes: { node_id: U64; point?: ActivityPoint }[];
   shards: (Rates & { shard: U64; keyspace: string })[];
   hot_keys: (Rates & { keyspace: string; key: Base64 })[];
+  users: LoadSource[]; addresses: LoadSource[]; keyspaces: LoadSource[]; prefixes: LoadSource[];
   slow_requests: SlowCall[];
   locks: { keyspace: string; key: Base64; waiters: number; lease_ids: U64[] }[];
   silent_node_ids: U64[];
 }
+interface LoadSource extends Rates {
+  user: string; address: string; keyspace: string; prefix: Base64; ranges: number; refused: number;
+}
 interface SlowCall {
   clock_ms: U64; node_id: U64; method: string; code: string; request_id: string; took: Duration;
-  keyspace: string; user: string; stages: { name: string; after?: Duration }[];
+  keyspace: string; user: string; trace_id: string; stages: { name: string; after?: Duration }[];
 }
 interface ClusterEvent {
   clock_ms: U64; kind: string; description: string; node_id: U64; shards: U64[];

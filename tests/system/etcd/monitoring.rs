@@ -339,3 +339,29 @@ async fn prometheus_sees_a_nearly_full_quota_slow_syncs_and_no_leader() {
     prometheus.wait_for("up == 0", 2);
     prometheus.wait_for(NO_LEADER, 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn top_names_the_address_keyspace_and_prefixes_of_puts_and_ranges() {
+    let cluster = &start(3).await;
+    let node = &connect(cluster, leader(cluster).await % 3 + 1);
+    until_async("the load is ranked", TIMEOUT, || async move {
+        let mut kv = KvClient::new(node.clone());
+        kv.put(put("/registry/leases/n1", "v")).await.ok()?;
+        let mut range = get("/registry/pods/shop/last");
+        range.range_end = bytes("/registry/pods0");
+        kv.range(range).await.ok()?;
+        let top = kvctl(cluster, "top -o tsv", 0);
+        // Which of the reads, writes, ranges and refusals are above zero.
+        let rates = |row: &str| {
+            let cells = top.lines().find_map(|line| line.strip_prefix(row));
+            Vec::from_iter(cells.unwrap_or_default().split('\t').map(|it| it != "0.0"))
+        };
+        (rates("prefix\t/registry/pods/\tk8s\t") == [true, false, true, false]
+            && rates("prefix\t/registry/leases/\tk8s\t") == [false, true, false, false]
+            && rates("keyspace\tk8s\t") == [true, true, true, false]
+            && top.contains("address\t127.0.0.1\t"))
+        .then_some(())
+    })
+    .await;
+}

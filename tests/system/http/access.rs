@@ -94,6 +94,35 @@ async fn a_user_sees_only_its_keys_and_none_without_a_quorum() {
         assert!(seen.iter().all(|key| key == "YS8x"), "{seen:?}");
         (all.len() == 2 && seen.len() == 2).then_some(())
     });
+    until("root sees every cause of the load, and ada only her own", TIMEOUT, || {
+        root.put("a/1", "v");
+        ada.put("b/1", "").is(403);
+        let names = |user: &Curl, request| {
+            let activity = user.rpc("Monitor/GetActivity", request).is(200).json();
+            [("users", "user"), ("addresses", "address"), ("prefixes", "prefix")]
+                .map(|(list, name)| column(&activity[list], name))
+        };
+        let (whole, local) = (names(&ada, ""), names(&ada, r#"{"local":true}"#));
+        for [users, addresses, prefixes] in [&whole, &local] {
+            assert!(users.iter().all(|it| it == "ada") && addresses.is_empty(), "{users:?}");
+            assert!(prefixes.iter().all(|it| it == "YS8="), "{prefixes:?}");
+        }
+        let all = names(&root, "").map(|it| it.len());
+        (all == [2, 1, 2] && whole.map(|it| it.len()) == [1, 0, 1]).then_some(())
+    });
+    let refused = |list: &str| {
+        let activity = root.rpc("Monitor/GetActivity", "").is(200).json();
+        let mut rows = activity[list].as_array().into_iter().flatten();
+        rows.any(|it| it["refused"].as_f64() > Some(0.0))
+    };
+    until("a stranger's requests count only for its address", TIMEOUT, || {
+        stranger.get("/v1/kv/a/1").is(401);
+        (!refused("users") && refused("addresses")).then_some(())
+    });
+    until("a request that is refused by its headers counts for its user", TIMEOUT, || {
+        ada.rpc("Monitor/GetDiagnostics", "").is(403);
+        refused("users").then_some(())
+    });
     until("the writes are audited", TIMEOUT, || {
         let text = fs::read_to_string(audit.join("audit-00000000000000000001.jsonl")).ok()?;
         assert!(!text.contains("hunter2") && !text.contains("horse"));

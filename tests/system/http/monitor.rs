@@ -107,3 +107,27 @@ async fn a_crdt_is_read_at_the_chosen_replica_or_not_at_all() {
     cluster.kill(3);
     read(3).says(503, "on n3");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_request_counts_once_and_a_slow_one_is_logged_with_its_trace_id() {
+    let Some((mut cluster, nodes)) = prepare::<3>(&[]) else { return };
+    cluster.start_all().await;
+    let series = "quorate_keyspace_requests_total{keyspace=\"default\"}";
+    let counts = || [1, 2, 3].map(|id| cluster.metric(id, series));
+    let before = counts();
+    // Two of the three nodes forward the write.
+    for node in &nodes {
+        node.rpc("Kv/Put", r#"{"key":"YQ=="}"#).is(200);
+    }
+    assert_eq!(counts(), before.map(|it| it + 1.0));
+
+    let trace_id = "a1".repeat(16);
+    let traced = nodes[0].header(&format!("traceparent: 00-{trace_id}-00000000000000b2-01"));
+    [2, 3].into_iter().for_each(|id| cluster.pause(id));
+    until("a write without a quorum is logged", TIMEOUT, || {
+        traced.rpc("Kv/Put?timeout=1600ms", r#"{"key":"YQ=="}"#);
+        let is_logged = |line: &str| line.contains("request: slow") && line.contains(&trace_id);
+        cluster.log(1).lines().any(is_logged).then_some(())
+    });
+    [2, 3].into_iter().for_each(|id| cluster.resume(id));
+}

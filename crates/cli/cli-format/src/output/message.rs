@@ -28,6 +28,9 @@ fn object(message: &DynamicMessage) -> Value {
     let object = fields.fold(Object::new(), |object, field| {
         match (field.name(), &*message.get_field(&field)) {
             ("key", Field::Bytes(key)) => object.with_bytes("key", key),
+            ("prefix", Field::Bytes(prefix)) if kind.name() == "LoadSource" => {
+                object.with_bytes("prefix", prefix)
+            }
             ("log_time", Field::U64(time)) => object.with_log_time(*time),
             ("lease_ids", Field::List(ids)) => {
                 let ids = ids.iter().filter_map(Field::as_u64).map(|id| id.to_string());

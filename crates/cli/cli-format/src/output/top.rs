@@ -10,12 +10,15 @@ use super::json::Object;
 use super::message::to_json;
 use super::table::{Align, Column, Severity, Table};
 use super::wire::{
-    ActivityPoint, ClusterEvent, GetActivityResponse, GetOverviewResponse, SlowCall, std_duration,
+    ActivityPoint, ClusterEvent, GetActivityResponse, GetOverviewResponse, LoadSource, SlowCall,
+    std_duration,
 };
 use super::{Output, describe};
 
 /// The headings of [`rates`].
 const RATES: [&str; 6] = ["READS/S", "WRITES/S", "ERRORS/S", "P50 MS", "P99 MS", "DISK"];
+/// The headings of the rates of a [`LoadSource`].
+const LOAD: [&str; 4] = ["READS/S", "WRITES/S", "RANGES/S", "REFUSED/S"];
 
 impl Output {
     /// Prints the problems and the activity, with up to `limit` rows of each ranking.
@@ -40,6 +43,7 @@ impl Output {
             .iter()
             .map(|it| rates(format!("n{}", it.node_id), &it.point.clone().unwrap_or_default()));
         self.section("node", &[&["NODE"], &RATES[..]].concat(), nodes.collect())?;
+        self.sources(activity, limit)?;
         self.rankings(activity, limit)?;
         let history = activity.history.iter().map(|it| rates(describe::time(it.clock_ms), it));
         self.section("history", &[&["TIME"], &RATES[..]].concat(), history.collect())?;
@@ -56,6 +60,25 @@ impl Output {
         overview.problems.iter().try_for_each(|it| {
             self.line(format!("  • {}\n    {}", controls(&it.description), controls(&it.remedy)))
         })
+    }
+
+    fn sources(&mut self, activity: &GetActivityResponse, limit: usize) -> io::Result<()> {
+        let rows = |all: &[LoadSource], names: fn(&LoadSource) -> Vec<&[u8]>| {
+            let row = |it: &LoadSource| -> Vec<String> {
+                let rates =
+                    [it.reads, it.writes, it.ranges, it.refused].map(|it| format!("{it:.1}"));
+                names(it).into_iter().map(escape).chain(rates).collect()
+            };
+            Vec::from_iter(all.iter().take(limit).map(row))
+        };
+        let users = rows(&activity.users, |it| vec![it.user.as_bytes()]);
+        self.section("user", &[&["USER"], &LOAD[..]].concat(), users)?;
+        let addresses = rows(&activity.addresses, |it| vec![it.address.as_bytes()]);
+        self.section("address", &[&["CLIENT ADDRESS"], &LOAD[..]].concat(), addresses)?;
+        let keyspaces = rows(&activity.keyspaces, |it| vec![it.keyspace.as_bytes()]);
+        self.section("keyspace", &[&["KEYSPACE"], &LOAD[..]].concat(), keyspaces)?;
+        let prefixes = rows(&activity.prefixes, |it| vec![&it.prefix[..], it.keyspace.as_bytes()]);
+        self.section("prefix", &[&["HOT PREFIX", "KEYSPACE"], &LOAD[..]].concat(), prefixes)
     }
 
     fn rankings(&mut self, activity: &GetActivityResponse, limit: usize) -> io::Result<()> {
@@ -110,7 +133,13 @@ impl Output {
         if rows.is_empty() || self.format_or(Format::Table) != Format::Table {
             return rows.iter().try_for_each(|row| self.fields(&[name, &row.join("\t")]));
         }
-        let align = |heading| if RATES.contains(heading) { Align::Right } else { Align::Left };
+        let align = |heading| {
+            if RATES.contains(heading) || LOAD.contains(heading) {
+                Align::Right
+            } else {
+                Align::Left
+            }
+        };
         let mut table =
             Table::new(&Vec::from_iter(headings.iter().map(|it| Column(it, align(it)))));
         rows.into_iter().for_each(|row| table.row(Severity::Plain, row));
