@@ -59,6 +59,7 @@ pub mod retry;
 mod revert;
 mod scan;
 mod time;
+mod ttl;
 mod txn;
 mod txns;
 mod verify;
@@ -135,7 +136,7 @@ pub struct Cli {
 impl Cli {
     /// Returns all commands, with their synonyms.
     pub fn tree() -> clap::Command {
-        crate::syntax::extend(Cli::command())
+        crate::syntax::extend(crate::syntax::with_examples(Cli::command()))
     }
 
     /// Converts the matches of [`Cli::tree`].
@@ -183,6 +184,8 @@ pub enum Command {
     Incr(incr::IncrArgs),
     /// Set or remove the deadline of a key; exit code 1 if it is absent
     Expire(expire::ExpireArgs),
+    /// Print the seconds until a key expires, or never; exit code 1 if it is absent
+    Ttl(ttl::TtlArgs),
     /// Store a value in a round-robin keyspace, and print its new key
     Append(append::AppendArgs),
     /// Apply several operations to one shard atomically
@@ -398,6 +401,7 @@ impl Command {
             // No wildcard, so that a new write cannot be overlooked. kvctl would reject its own
             // retry command.
             Command::Get(_)
+            | Command::Ttl(_)
             | Command::Scan(_)
             | Command::Watch(_)
             | Command::Cut(_)
@@ -475,6 +479,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
     }
     if let Command::Cas(_)
     | Command::Expire(_)
+    | Command::Ttl(_)
     | Command::Append(_)
     | Command::Batch(_)
     | Command::Txn(_) = command
@@ -505,6 +510,7 @@ pub async fn run(context: &mut Context, command: Command) -> Result<Exit> {
             None => incr::run(context, args).await,
         },
         Command::Expire(args) => expire::run(context, args).await,
+        Command::Ttl(args) => ttl::run(context, args).await,
         Command::Append(args) => append::run(context, args).await,
         Command::Batch(args) => batch::run(context, args).await,
         Command::Txn(args) => txn::run(context, args).await,

@@ -85,6 +85,9 @@ fn parse(words: &[OsString]) -> Result<(Cli, String), clap::Error> {
     let name = matches.subcommand_name().unwrap_or_default().to_owned();
     let mut cli = Cli::from_tree(&matches)?;
     cli.global.record_given(&matches);
+    for notice in syntax::month_notices(&matches) {
+        output::remark(cli.global.output, &notice);
+    }
     Ok((cli, name))
 }
 

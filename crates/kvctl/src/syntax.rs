@@ -1,7 +1,9 @@
 //! The forms of a command line beyond those that the commands declare. The rules apply to the whole
 //! tree, so a new command gets them too.
 
+mod examples;
 mod groups;
+mod months;
 mod rephrase;
 mod synonyms;
 
@@ -10,6 +12,8 @@ use std::ffi::OsString;
 use clap::error::ErrorKind::{DisplayHelp, DisplayHelpOnMissingArgumentOrSubcommand};
 use clap::{ArgMatches, Command};
 
+pub use self::examples::with_examples;
+pub use self::months::month_notices;
 pub use self::synonyms::extend;
 
 /// Bounds the rephrasing of one command line.

@@ -22,6 +22,24 @@ async fn stored(client: &Client, key: &str) -> (String, Option<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn kvctl_prints_the_time_that_remains() {
+    let cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
+    let remaining = || kvctl(&cluster, "ttl k", 0).trim().parse::<u64>().unwrap();
+    assert!(kvctl(&cluster, "ttl k", 1).contains("there is no key k"));
+    kvctl(&cluster, "put k 1", 0);
+    assert_eq!(kvctl(&cluster, "ttl k", 0).trim(), "never");
+    assert!(!kvctl(&cluster, "ttl k -o json", 0).contains("remaining_ms"));
+    kvctl(&cluster, "expire k 600", 0);
+    assert!((500..=601).contains(&remaining()));
+    assert!(kvctl(&cluster, "ttl k -o json", 0).contains("remaining_ms"));
+    assert!(kvctl(&cluster, "expire k 5M", 0).contains("means months"));
+    assert!(remaining() > 150 * 24 * 3_600);
+    let lease = kvctl(&cluster, "lease grant 300", 0);
+    kvctl(&cluster, &format!("put k 1 --lease {}", lease.trim()), 0);
+    assert!((200..=310).contains(&remaining()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn kvctl_and_transactions_set_keep_and_remove_deadlines() {
     let cluster = Cluster::start(ClusterOptions::of(1, 2, &[])).await;
     let client = cluster.client();

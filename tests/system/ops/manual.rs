@@ -5,6 +5,7 @@
 #[expect(dead_code, reason = "its `main` connects to the default ports")]
 mod crdt_example;
 mod dev;
+mod help_examples;
 mod page;
 mod recipes;
 #[path = "../../../crates/client/examples/recipes.rs"]

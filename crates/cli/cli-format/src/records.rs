@@ -24,6 +24,7 @@ mod jsonl;
 mod lines;
 mod notices;
 mod reader;
+pub mod ttl;
 pub mod txn;
 
 pub use reader::RecordReader;

@@ -13,7 +13,7 @@ const EXPECTED: &str = "expected a cut as kvctl cut prints it, a time such as \
     2031-05-01T12:00:00Z or @1935403200, a duration ago such as 5m, or now";
 
 /// The options of the commands that can read at a cut.
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Clone, Copy, Debug, Default, Args)]
 pub struct SnapshotArgs {
     /// Read all shards at one fresh cut
     #[arg(long)]

@@ -30,8 +30,9 @@ pub struct AppendArgs {
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
 
-    /// Delete the key after this time, such as 30s [default: never]
+    /// Delete the key after this time, such as 30 (seconds) or 5m [default: no deadline]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    #[arg(allow_negative_numbers = true)]
     pub ttl: Option<Duration>,
 
     #[command(flatten)]

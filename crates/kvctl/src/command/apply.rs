@@ -20,20 +20,9 @@ use crate::failure::{Failure, Result};
 use crate::output::json::Object;
 use crate::wire::{ImportAuthRequest, MapKeyspace, ShapeReport};
 
-const NOTES: &str = r#"A keyspace takes the options of `keyspace create`.
+const NOTES: &str = "A keyspace takes the options of `keyspace create`.
 A role gets exactly the listed grants, and a user the listed roles. All else that the file
-omits is kept.
-
-Example:
-  [keyspaces.shop]
-  max-bytes = "50GiB"
-
-  [roles.clerk]
-  grants = [{ rights = ["read", "write"], keyspace = "shop", prefix = "orders/" }]
-
-  [users.ada]
-  roles = ["clerk"]
-  password-file = "ada.password""#;
+omits is kept.";
 
 /// Arguments of `apply`.
 #[derive(Debug, Args)]

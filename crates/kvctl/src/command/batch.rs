@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_cli_format::records::batch::operations;
+use quorate_cli_format::records::ttl::month_notices;
 
 use super::write::{fenced, single_write};
 use crate::cli::lease::{FenceArgs, LeaseArgs};
@@ -30,14 +31,7 @@ Each line is one operation, a JSON object:
 All writes take a CONDITION too: \"if_absent\": true, \"if_revision\": N or
 \"if_value\": V. Instead of key, value and if_value: key_base64, value_base64, if_value_base64.
 With \"ttl\": \"30s\" or \"lease_id\": \"ID\", put and increment make the key expire.
-With \"keep_ttl\": true, a key keeps any deadline or lease that it has.
-
-Example; the keys share the hash tag 42 and therefore the shard:
-kvctl batch <<'END'
-{\"op\": \"check\", \"key\": \"{42}owner\", \"if_value\": \"Ada\"}
-{\"op\": \"put\", \"key\": \"{42}name\", \"value\": \"Analytical Engine\"}
-{\"op\": \"increment\", \"key\": \"{42}visits\", \"by\": 1}
-END")]
+With \"keep_ttl\": true, a key keeps any deadline or lease that it has.")]
 pub struct BatchArgs {
     /// File with the operations, or - for standard input
     #[arg(default_value = "-")]
@@ -55,6 +49,7 @@ pub struct BatchArgs {
 
 pub async fn run(context: &mut Context, args: BatchArgs) -> Result<Exit> {
     let mut operations = operations(&context.input).map_err(Failure::usage)?;
+    month_notices(&context.input).iter().for_each(|notice| context.remark(notice));
     let mut call = fenced!(context.client.batch(), args.fence.decode(Encoding::Utf8)?);
     for operation in &mut operations {
         args.lease.attach(operation);

@@ -46,8 +46,9 @@ pub struct CasArgs {
     #[arg(required_unless_present = "bare_value")]
     value: Option<OsString>,
 
-    /// Delete the key after this time, such as 30s [default: never]
+    /// Delete the key after this time, such as 30 (seconds) or 5m [default: no deadline]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    #[arg(allow_negative_numbers = true)]
     #[arg(conflicts_with = "lease")]
     pub ttl: Option<Duration>,
 

@@ -23,8 +23,9 @@ pub struct ExpireArgs {
     /// Key whose deadline to change
     pub key: OsString,
 
-    /// Time until the key is deleted, such as 5m, or "never" to remove its deadline
+    /// Time until the key is deleted, such as 30 (seconds) or 5m, or "never" for no deadline
     #[arg(value_name = "DURATION", value_parser = parse_lifetime)]
+    #[arg(allow_negative_numbers = true)]
     lifetime: Lifetime,
 
     /// Change nothing if the key has a deadline or a lease

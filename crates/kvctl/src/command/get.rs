@@ -82,7 +82,7 @@ pub async fn run(context: &mut Context, args: GetArgs) -> Result<Exit> {
 }
 
 /// Reads a key at the `--consistency` level, or at a cut.
-async fn read(context: &Context, key: Bytes, snapshot: SnapshotArgs) -> Result<GetResponse> {
+pub async fn read(context: &Context, key: Bytes, snapshot: SnapshotArgs) -> Result<GetResponse> {
     let mut get = context.client.get(key);
     if let Some(staleness) = context.global.max_staleness {
         get = get.max_staleness(staleness);
@@ -93,7 +93,7 @@ async fn read(context: &Context, key: Bytes, snapshot: SnapshotArgs) -> Result<G
     Ok(get.await?)
 }
 
-fn report_absent(context: &Context, key: &[u8], found: bool) -> Exit {
+pub fn report_absent(context: &Context, key: &[u8], found: bool) -> Exit {
     if found {
         return Exit::Done;
     }

@@ -27,8 +27,9 @@ pub struct IncrArgs {
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     pub by: i64,
 
-    /// Delete the key after this time, such as 30s [default: keep its deadline]
+    /// Delete the key after this time, such as 30 (seconds) or 5m [default: keep its deadline]
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl)]
+    #[arg(allow_negative_numbers = true)]
     #[arg(conflicts_with = "lease")]
     pub ttl: Option<Duration>,
 

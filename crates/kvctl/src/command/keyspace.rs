@@ -23,15 +23,6 @@ use crate::wire::{
     AlterKeyspaceRequest, CrdtType, CreateKeyspaceRequest, DropKeyspaceRequest, Partitioner,
 };
 
-const CREATE_EXAMPLES: &str = "\
-Examples:
-  kvctl keyspace create tenant --max-bytes 50GiB --replicas 5
-  kvctl keyspace create logs --partition range --split-at g,p --default-read bounded:5s
-  kvctl keyspace create users --partition list --list eu=de,fr --place eu:region=eu
-  kvctl keyspace create events --partition round-robin --lanes 8
-  kvctl keyspace create votes --type counter
-  kvctl keyspace create k8s --etcd";
-
 const ALTER_NOTES: &str = "\
 Each option replaces that setting and leaves the others. --list adds values to a partition, or
 moves them from another one. Replicas move in the background; see `kvctl moves`.";
@@ -40,7 +31,6 @@ moves them from another one. Replicas move in the background; see `kvctl moves`.
 #[derive(Debug, Subcommand)]
 pub enum KeyspaceCommand {
     /// Create a keyspace, and wait until it can be used
-    #[command(after_help = CREATE_EXAMPLES)]
     Create(Box<CreateArgs>),
     /// Change the settings or partitions of a keyspace
     #[command(after_help = ALTER_NOTES)]

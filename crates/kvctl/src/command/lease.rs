@@ -19,6 +19,7 @@ pub enum LeaseCommand {
     Grant {
         /// How long the lease lasts after each renewal, such as 10s
         #[arg(value_parser = duration::parse_ttl)]
+        #[arg(allow_negative_numbers = true)]
         ttl: Duration,
     },
     /// Renew a lease until interrupted; exit code 5 if it has ended

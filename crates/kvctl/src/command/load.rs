@@ -120,8 +120,9 @@ pub struct LoadArgs {
     #[arg(long, value_name = "PREFIX", default_value = "", hide_default_value = true)]
     pub key_prefix: OsString,
 
-    /// Delete each key after this time, unless its record has a deadline [default: never]
+    /// Delete each key after this time, unless its record has a deadline [default: no deadline]
     #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse_ttl)]
+    #[arg(allow_negative_numbers = true)]
     #[arg(conflicts_with = "lease")]
     pub ttl: Option<Duration>,
 

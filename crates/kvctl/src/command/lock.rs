@@ -35,11 +35,7 @@ const NOTES: &str = "\
 COMMAND gets the fence in QUORATE_FENCE and the lease in QUORATE_LEASE, and a kvctl within it uses
 the same cluster, keyspace and credentials. kvctl passes signals on and exits with COMMAND's code.
 If the lock is lost, it stops COMMAND and its descendants, and exits with code 5.
-Without COMMAND, kvctl prints the fence and holds the lock until it is interrupted.
-
-Examples:
-  kvctl lock nightly -- sh -c 'kvctl put report done --lock nightly --fence $QUORATE_FENCE'
-  kvctl elect scheduler node-a -- ./scheduler";
+Without COMMAND, kvctl prints the fence and holds the lock until it is interrupted.";
 
 /// Arguments of `lock`.
 #[derive(Debug, Args)]
@@ -78,6 +74,7 @@ struct HoldArgs {
 
     /// How long the lock outlasts a holder that has crashed or is cut off
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ttl, default_value = "10s")]
+    #[arg(allow_negative_numbers = true)]
     ttl: Duration,
 
     /// Exit with code 1 if the lock is still taken after this time [default: no limit]

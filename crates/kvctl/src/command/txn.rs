@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_cli_format::records::ttl::month_notices;
 use quorate_cli_format::records::txn::{deletes_with_empty_bound, document};
 use quorate_client::txn::CommitResponseExt as _;
 
@@ -29,14 +30,7 @@ An OPERATION is one that kvctl batch takes, or:
   {"op": "delete_range", RANGE}
   {"op": "txn", "if": [...], "then": [...], "else": [...]}
 A RANGE is "prefix": K, or one or both of "start": K and "end": K (exclusive).
-For binary data, add _base64 to the names key, value, prefix, start and end.
-
-Example:
-kvctl txn - <<'END'
-{"if": [{"key": "alice", "relation": ">=", "number": 30}],
- "then": [{"op": "incr", "key": "alice", "by": -30}, {"op": "incr", "key": "bob", "by": 30}],
- "else": [{"op": "get", "key": "alice"}]}
-END"#;
+For binary data, add _base64 to the names key, value, prefix, start and end."#;
 
 /// Arguments of `txn`.
 #[derive(Debug, Args)]
@@ -62,6 +56,7 @@ pub struct TxnArgs {
 
 pub async fn run(context: &mut Context, args: TxnArgs) -> Result<Exit> {
     let mut program = document(&context.input).map_err(Failure::usage)?;
+    month_notices(&context.input).iter().for_each(|notice| context.remark(notice));
     if program.lock_set().ranges.iter().any(|range| range.deletes) {
         super::empty::check(&context.global, super::empty::Scope::Keyspace)?;
     }

@@ -27,11 +27,7 @@ mod resume;
 #[command(after_help = "\
 Each change is one line: put or delete, the key and the value. The watch continues through failures
 without gaps or duplicates. A start in the past needs a --retention; see kvctl keyspace alter.
-TIME is a cut, an RFC 3339 time, a duration ago such as 5m, or now.
-
-Examples:
-  kvctl watch config/ -o json
-  kvctl watch config/limit --exact --after 5m --until now")]
+TIME is a cut, an RFC 3339 time, a duration ago such as 5m, or now.")]
 pub struct WatchKeysArgs {
     #[command(flatten)]
     range: RangeArgs,

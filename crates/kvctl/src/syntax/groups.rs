@@ -4,7 +4,7 @@ use clap::Command;
 
 /// Each task with its commands.
 const GROUPS: [(&str, &str); 10] = [
-    ("Read and write", "put get del scan cas incr expire append batch txn explain"),
+    ("Read and write", "put get del scan cas incr expire ttl append batch txn explain"),
     ("Watch and coordinate", "watch cut lease leases lock elect"),
     ("Use CRDTs", "add remove await seal erase reclaim"),
     ("Manage keyspaces", "keyspace keyspaces apply"),

@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 
 /// Rows of a command (empty for any), words that it rejects, and what to use instead.
-const TIPS: [(&str, &str, &str); 9] = [
+const TIPS: [(&str, &str, &str); 14] = [
     ("get", "--prefix --start --end", "`kvctl scan` reads a prefix or a range"),
     ("load", "--prefix", "--key-prefix puts a prefix before every key"),
     ("node", "add create", "a node adds itself when started with `kvnode start --join`"),
@@ -16,6 +16,11 @@ const TIPS: [(&str, &str, &str); 9] = [
     ("watch", "--at --from --since", "--after sets the time at which the watch starts"),
     ("watch", "--progress", "for a prefix that begins with a digit, use --prefix"),
     ("kvctl", "restore", "use `kvctl backup restore`"),
+    ("kvctl", "keys", "`kvctl scan --keys-only` lists the keys, optionally those with a prefix"),
+    ("kvctl", "count", "`kvctl scan --count` counts the keys, optionally those with a prefix"),
+    ("kvctl", "persist", "`kvctl expire KEY never` removes the deadline of a key"),
+    ("kvctl", "member members", "`kvctl nodes` lists the members, and `kvctl node` changes them"),
+    ("kvctl", "snapshot", "use `kvctl backup create` to save, and `kvctl backup restore`"),
     ("", "--format --json", "-o selects the output format, as in -o json"),
 ];
 

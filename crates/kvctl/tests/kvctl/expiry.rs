@@ -22,7 +22,7 @@ fn every_write_takes_a_ttl() {
     let fake = FakeCluster::single();
     fake.state().create_keyspace("events", Partitioner::RoundRobin);
     for command in ["put a 1", "cas b --absent --value 1", "incr a", "-k events append v"] {
-        for (ttl, code) in [("1h", 0), ("0", 2), ("30", 2), ("11y", 2)] {
+        for (ttl, code) in [("1h", 0), ("0", 2), ("-1", 2), ("11y", 2)] {
             call(&fake, &Vec::from_iter(command.split(' ').chain(["--ttl", ttl]))).ends(code);
         }
     }
@@ -30,6 +30,38 @@ fn every_write_takes_a_ttl() {
     let required: Vec<_> = fake.writes().into_iter().map(|it| it.required_features).collect();
     assert_eq!(required, [[Feature::Ttl as u32]; 5]);
     assert_eq!(fake.state().put_ttls[&b"a"[..]], HOUR);
+}
+
+#[test]
+fn a_ttl_without_a_unit_is_in_seconds() {
+    let fake = FakeCluster::single();
+    call(&fake, &["put", "a", "1", "--ttl", "3600"]).ends(0);
+    assert_eq!(fake.state().put_ttls[&b"a"[..]], HOUR);
+    call_with(&fake, &["batch"], br#"{"op": "incr", "key": "a", "ttl": 30}"#).ends(0);
+    assert!(call(&fake, &["lease", "grant", "30", "-ojson"]).ends(0).contains(":30000,"));
+    for line in ["put a 1 --ttl 0", "expire a 0", "expire a -1", "lease grant 0"] {
+        let refused = call(&fake, &Vec::from_iter(line.split(' ')));
+        assert!(refused.stderr.contains("from 1s to 10 years"), "{refused:?}");
+        refused.ends(2);
+    }
+}
+
+#[test]
+fn months_are_accepted_with_a_notice() {
+    let fake = FakeCluster::single();
+    for (ttl, notices) in [("5M", 1), ("5m", 0), ("5months", 0)] {
+        let operation = format!(r#"{{"op": "incr", "key": "a", "ttl": "{ttl}"}}"#);
+        for called in [
+            call(&fake, &["put", "a", "1", "--ttl", ttl]),
+            call(&fake, &["lease", "grant", ttl]),
+            call_with(&fake, &["batch"], operation.as_bytes()),
+        ] {
+            assert_eq!(called.stderr.matches("means months").count(), notices, "{called:?}");
+            called.ends(0);
+        }
+    }
+    assert!(fake.state().put_ttls[&b"a"[..]] > 150 * 24 * HOUR);
+    assert_eq!(call(&fake, &["put", "5M", "5M"]).stderr, "");
 }
 
 #[test]

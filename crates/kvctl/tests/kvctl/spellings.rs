@@ -83,6 +83,11 @@ fn a_form_with_another_meaning_gets_a_tip() {
         ("node add n4", "--join"),
         ("scan --format json", "-o json"),
         ("watch --progress 2031/", "use --prefix"),
+        ("keys *", "`kvctl scan --keys-only`"),
+        ("count", "`kvctl scan --count`"),
+        ("persist a", "`kvctl expire KEY never`"),
+        ("member list", "`kvctl nodes`"),
+        ("snapshot save a.db", "`kvctl backup create`"),
     ] {
         let called = run(&fake, line);
         assert!(called.stderr.contains(tip), "{line}: {called:?}");

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 pub use quorate_util::units::{format_duration as show, format_rounded};
 
-pub use crate::records::batch::parse_ttl;
+pub use crate::records::ttl::parse_ttl;
 
 /// The cap on parsed durations, so that adding one to an `Instant` cannot overflow.
 const WAIT_MAX: Duration = Duration::from_secs(100 * 366 * 24 * 3_600);

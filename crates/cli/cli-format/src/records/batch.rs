@@ -8,12 +8,13 @@ use quorate_client::api::{
     BatchOperation, CheckAction, Condition, DeleteAction, ExpireAction, GetAction, IncrementAction,
     PutAction,
 };
-use quorate_client::limits::{LEASE_ID_MAX, TTL_MAX, TTL_MIN};
+use quorate_client::limits::LEASE_ID_MAX;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::records::bom;
 use crate::records::jsonl::{object, one_of};
+use crate::records::ttl::parse_ttl;
 
 /// The TTL with which an expire removes a deadline.
 pub const NEVER: &str = "never";
@@ -148,8 +149,8 @@ fn convert(line: BatchLine, json: &Value) -> Result<BatchOperation, String> {
 }
 
 fn ttl(json: &Value) -> Result<Duration, String> {
-    let text = json.as_str().ok_or(r#"ttl needs a unit and quotes, as in "30s""#)?;
-    parse_ttl(text).map_err(|error| format!("ttl: {error}"))
+    let text = json.as_str().map_or_else(|| json.to_string(), str::to_owned);
+    parse_ttl(&text).map_err(|error| format!("ttl: {error}"))
 }
 
 /// Reads a lease id. Output has it as a string, because many JSON tools round such numbers.
@@ -188,13 +189,6 @@ fn condition(line: &BatchLine) -> Result<Option<Condition>, String> {
         (_, Some(_)) => Err("expected at most one condition".into()),
         (expect, None) => Ok(expect.map(|expect| Condition { expect: Some(expect) })),
     }
-}
-
-/// Parses the time to live of a key.
-pub fn parse_ttl(text: &str) -> Result<Duration, String> {
-    let ttl = Some(quorate_util::units::parse_duration(text)?);
-    let ttl = ttl.filter(|ttl| (TTL_MIN..=TTL_MAX).contains(ttl));
-    ttl.ok_or_else(|| "must be from 1s to 10 years".into())
 }
 
 #[cfg(test)]

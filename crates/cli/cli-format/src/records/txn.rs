@@ -265,7 +265,7 @@ mod tests {
             (r#"{"then": [{"op": "scan", "start": "b", "end": "a"}]}"#, "then[0]: end must be"),
             (r#"{"then": [{"op": "del", "key": "a", "ttl": "1s"}]}"#, "ttl is not allowed"),
             (r#"{"then": [{"op": "incr", "key": "a", "ttl": null}]}"#, "then[0]: ttl is null"),
-            (r#"{"then": [{"op": "incr", "key": "a", "ttl": 30}]}"#, "ttl needs a unit"),
+            (r#"{"then": [{"op": "incr", "key": "a", "ttl": 0}]}"#, "ttl: must be from 1s"),
             (r#"{"then": [{"op": "incr", "key": "a", "lease_id": null}]}"#, "lease_id is null"),
             (r#"{"then": [{"op": "incr", "key": "a", "lease_id": 1e18}]}"#, "the decimal id"),
             (r#"{"then": [{"op": "incr", "key": "a", "lease_id": 1, "ttl": "1s"}]}"#, "only one"),

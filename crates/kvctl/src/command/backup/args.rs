@@ -118,7 +118,7 @@ pub struct CreateArgs {
     pub causal: bool,
 
     /// How long the cluster keeps changes for the next increment
-    #[arg(long, value_name = "DURATION", value_parser = parse_ttl, default_value = "72h")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_hold, default_value = "72h")]
     pub hold: Duration,
 
     /// Keep no changes after this backup
@@ -399,4 +399,10 @@ fn parse_rate(text: &str) -> Result<u64, String> {
 
 fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
     text.parse().map_err(|_| "expected a number of chains, at least 1")
+}
+
+/// Parses `--hold`. Unlike a TTL, it needs a unit: a bare 72 is unlikely to mean seconds.
+fn parse_hold(text: &str) -> Result<Duration, String> {
+    parse(text).map_err(|_| "expected a duration with a unit, such as 72h".to_owned())?;
+    parse_ttl(text)
 }
