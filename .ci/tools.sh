@@ -68,6 +68,23 @@ need_etcd_clients() (
     install "$tools/clients/debug/etcd-elections" "$tools/usr/bin"
 )
 
+# Debian's etcd client needs an older protobuf module and plugin, so these two are only extracted.
+need_go_grpc() {
+    local root="$tools/go-grpc" package
+    need_packages golang-go golang-google-{grpc,protobuf}-dev protoc-gen-go-grpc protobuf-compiler libprotobuf-dev
+    [ -x "$root/usr/bin/protoc-gen-go" ] || (
+        mkdir -p "$root"
+        cd "$root" || exit
+        apt-get update -qq
+        for package in golang-github-golang-protobuf-1-5-dev protoc-gen-go; do
+            apt-get download -qq "$package"
+            dpkg-deb --extract "$package"_*.deb .
+        done
+    )
+    PATH="$root/usr/bin:$PATH"
+    export GO111MODULE=off GOPATH="$root/usr/share/gocode:/usr/share/gocode" GOCACHE="$tools/go"
+}
+
 need_kubernetes() {
     has kube-apiserver || micromamba create --quiet --yes --prefix "$tools/kubernetes" \
         --channel conda-forge kubernetes-{server,client}=1.34

@@ -72,6 +72,7 @@ gzip -9n "$prefix"/share/man/man1/*.1
 install -D -m 644 -t "$prefix/lib/systemd/system" "$top"/deploy/systemd/*
 install -D -m 644 -t "$prefix/share/doc/quorate" "$top/README.md" "$top/LICENSE"
 install -D -m 644 -t "$prefix/share/doc/quorate/docs" "$top"/docs/*.*
+install -D -m 644 -t "$prefix/share/doc/quorate/docs/examples/go" "$top"/docs/examples/go/*
 install -D -m 644 -t "$prefix/share/doc/quorate/docs/images" "$top"/docs/images/*
 install -D -m 644 -t "$prefix/share/doc/quorate/docs/internals" "$top"/docs/internals/*
 install -D -m 644 -t "$prefix/share/quorate" "$top"/deploy/prometheus/* "$top"/deploy/grafana/*

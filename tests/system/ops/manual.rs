@@ -5,6 +5,7 @@
 #[expect(dead_code, reason = "its `main` connects to the default ports")]
 mod crdt_example;
 mod dev;
+mod go_example;
 mod help_examples;
 mod page;
 mod recipes;
@@ -44,6 +45,9 @@ const SHARED_PAGES: [&str; 13] = [
     "docs/kvctl.md",
     "docs/disaster-recovery.md",
 ];
+
+/// The page that `go_example` runs.
+const GO_PAGE: &str = "docs/go.md";
 
 /// Starts the cluster of the deployment page, with fewer shards to save time.
 fn cluster() -> Shell {
