@@ -152,9 +152,10 @@ impl<'a> Reports<'a> {
         let (sync_ms, own) = record.map_or((0, &NO_DELAYS), |it| (it.sync_ms, delays(it)));
         let peaks = |at: usize| self.earlier.peaks.values().map(move |it| it[at].millis);
         let stalls = self.alive.values().map(|it| delays(it).stalls);
-        let is_overloaded = self.is_overloaded(node);
         let stalled = self.stands_out(own.stalls, SLOW_STALL_COUNT, stalls);
-        let late = self.late_messages(node).filter(|_| !is_overloaded);
+        let late = self.late_messages(node);
+        let is_overloaded = stalled.or(late).is_some() && self.is_overloaded(node);
+        let late = late.filter(|_| !is_overloaded);
         let symptoms = [
             (SlowCause::Stalls, stalled.filter(|_| !is_overloaded)),
             (SlowCause::Syncs, self.stands_out(sync_ms, SLOW_SYNC_MS, peaks(0))),
