@@ -152,14 +152,14 @@ impl<'a> Reports<'a> {
         let (sync_ms, own) = record.map_or((0, &NO_DELAYS), |it| (it.sync_ms, delays(it)));
         let peaks = |at: usize| self.earlier.peaks.values().map(move |it| it[at].millis);
         let stalls = self.alive.values().map(|it| delays(it).stalls);
-        let stalled = self.stands_out(own.stalls, SLOW_STALL_COUNT, stalls);
+        let stalled = self.outlier_strength(own.stalls, SLOW_STALL_COUNT, stalls);
         let late = self.late_messages(node);
         let is_overloaded = stalled.or(late).is_some() && self.is_overloaded(node);
         let late = late.filter(|_| !is_overloaded);
         let symptoms = [
             (SlowCause::Stalls, stalled.filter(|_| !is_overloaded)),
-            (SlowCause::Syncs, self.stands_out(sync_ms, SLOW_SYNC_MS, peaks(0))),
-            (SlowCause::Backlog, self.stands_out(own.backlog_ms, SLOW_BACKLOG_MS, peaks(1))),
+            (SlowCause::Syncs, self.outlier_strength(sync_ms, SLOW_SYNC_MS, peaks(0))),
+            (SlowCause::Backlog, self.outlier_strength(own.backlog_ms, SLOW_BACKLOG_MS, peaks(1))),
             (if stalled.is_some() { SlowCause::Stalls } else { SlowCause::Messages }, late),
         ];
         let (cause, strength) = symptoms.into_iter().rev().max_by_key(|it| it.1)?;
@@ -169,7 +169,7 @@ impl<'a> Reports<'a> {
     }
 
     /// Judges a value, if those of more than half of the other nodes are much smaller.
-    fn stands_out(
+    fn outlier_strength(
         &self,
         value: u32,
         limit: u32,
@@ -181,19 +181,20 @@ impl<'a> Reports<'a> {
 
     /// Judges the links of a node. Two peers must be late with it, and hardly with any other.
     fn late_messages(&self, node: u64) -> Option<Strength> {
-        let links = self.late.get(&node)?.iter().filter(|(peer, _)| self.singles_out(**peer, node));
+        let links =
+            self.late.get(&node)?.iter().filter(|(peer, _)| self.is_outlier_link(**peer, node));
         let mut counts = Vec::from_iter(links.map(|(_, count)| *count));
         counts.sort_unstable();
         counts.iter().nth_back(1).map(|count| Strength::of(*count, SLOW_LATE_COUNT))
     }
 
-    /// Returns whether `witness` is alive, and its other links are much better than that to `node`.
-    /// In a larger cluster, one more may be late.
-    fn singles_out(&self, witness: u64, node: u64) -> bool {
-        let links = &self.late[&witness];
+    /// Returns whether `observer` is alive, and its other links are much better than that to
+    /// `node`. In a larger cluster, one more may be late.
+    fn is_outlier_link(&self, observer: u64, node: u64) -> bool {
+        let links = &self.late[&observer];
         let as_late = links.values().filter(|count| **count > links[&node] / SLOW_RATIO).count();
         let others = self.alive.len() - usize::from(self.alive.contains_key(&node));
-        self.alive.contains_key(&witness) && as_late <= if others >= 4 { 2 } else { 1 }
+        self.alive.contains_key(&observer) && as_late <= if others >= 4 { 2 } else { 1 }
     }
 
     /// Returns whether a node is late because of a load that would make any leader late.
@@ -217,7 +218,7 @@ impl<'a> Reports<'a> {
                 // A backlog in one direction is usually a follower that catches up.
                 let back = self.alive.get(&peer).and_then(|it| delays(it).late_links.get(&node));
                 let is_alone = |(end, other)| {
-                    self.singles_out(end, other)
+                    self.is_outlier_link(end, other)
                         && self.late_messages(end).is_none()
                         && !self.is_overloaded(end)
                 };
