@@ -37,7 +37,8 @@ pub(super) trait LaneQueue: Default + Send + 'static {
     /// Queues a message, or drops it and returns `false`. `open` is true if the peer is reachable.
     fn put(&mut self, envelope: Envelope, open: bool, bytes_max: usize) -> bool;
     /// Removes the next frame: up to `bytes_max` (by [`convert::size_bound`]) or one message.
-    fn take(&mut self, frame: u64, bytes_max: usize) -> Vec<Envelope>;
+    /// Also returns its size.
+    fn take(&mut self, frame: u64, bytes_max: usize) -> (Vec<Envelope>, usize);
     /// Records that the peer has read all frames up to and including `frame`.
     fn acknowledged(&mut self, frame: u64);
     /// Clears the queue after a disconnect. Returns each replica whose messages may be lost, once.
@@ -70,11 +71,11 @@ impl LaneQueue for LatestQueue {
         true
     }
 
-    fn take(&mut self, _frame: u64, bytes_max: usize) -> Vec<Envelope> {
+    fn take(&mut self, _frame: u64, bytes_max: usize) -> (Vec<Envelope>, usize) {
         let whole: usize = self.slots.values().map(convert::size_bound).sum();
         if whole <= bytes_max {
             self.taken = None;
-            return std::mem::take(&mut self.slots).into_values().collect();
+            return (std::mem::take(&mut self.slots).into_values().collect(), whole);
         }
         let mut frame = Vec::new();
         let mut bytes = 0;
@@ -86,11 +87,12 @@ impl LaneQueue for LatestQueue {
                 }
                 None => self.slots.iter().next(),
             };
-            let Some((&slot, envelope)) = next else { return frame };
-            bytes += convert::size_bound(envelope);
-            if bytes > bytes_max && !frame.is_empty() {
-                return frame;
+            let Some((&slot, envelope)) = next else { return (frame, bytes) };
+            let size = convert::size_bound(envelope);
+            if bytes + size > bytes_max && !frame.is_empty() {
+                return (frame, bytes);
             }
+            bytes += size;
             frame.extend(self.slots.remove(&slot));
             self.taken = Some(slot);
         }
@@ -141,7 +143,7 @@ impl LaneQueue for FifoQueue {
         true
     }
 
-    fn take(&mut self, frame: u64, bytes_max: usize) -> Vec<Envelope> {
+    fn take(&mut self, frame: u64, bytes_max: usize) -> (Vec<Envelope>, usize) {
         let mut taken = Vec::new();
         let mut taken_bytes = 0;
         while let Some((_, bytes)) = self.queue.front() {
@@ -155,7 +157,7 @@ impl LaneQueue for FifoQueue {
                 taken.push(envelope);
             }
         }
-        taken
+        (taken, taken_bytes)
     }
 
     fn acknowledged(&mut self, frame: u64) {
@@ -452,13 +454,12 @@ impl<Q: LaneQueue> Outbox<Q> {
         let gossip = std::mem::take(&mut inner.gossip);
         inner.frames += 1;
         let number = inner.frames;
-        let messages = inner.queue.take(number, self.frame_bytes_max);
+        let (messages, bytes) = inner.queue.take(number, self.frame_bytes_max);
         inner.counts.frames += 1;
         inner.counts.messages += messages.len() as u64;
         let padding = if std::mem::take(&mut inner.padding_due) { &PADDING[..] } else { &[] };
-        let bytes = messages.iter().map(convert::size_bound).sum::<usize>() + padding.len();
         let now = Instant::now();
-        inner.timer.sent(bytes as u64, now);
+        inner.timer.sent((bytes + padding.len()) as u64, now);
         inner.waiting_since.get_or_insert(now);
         Poll::Ready(Some(OutgoingFrame { number, messages, gossip, announces, padding }))
     }
