@@ -32,9 +32,9 @@ pub mod panic_guard;
 mod replica;
 mod request;
 pub mod scrub;
-mod sync_timer;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod work_timer;
 
 use quorate_raft::{Envelope, NodeId};
 
@@ -62,7 +62,7 @@ pub use replica::snapshots::{SnapshotRequest, StagedSnapshots};
 pub use request::{
     CancelFlag, Proposal, ProposalOutcome, ProposalRejection, ReadGrant, ReadIndexRequest,
 };
-pub use sync_timer::SyncTimer;
+pub use work_timer::WorkTimer;
 
 /// The engine's interface to the transport.
 pub trait Outbox: Send + Sync {

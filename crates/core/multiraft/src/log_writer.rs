@@ -16,7 +16,7 @@ use crate::mailbox::combiner::Combiner;
 use crate::mailbox::inbox::{Inbox, Weighted};
 use crate::mailbox::input::Input;
 use crate::metrics::EngineMetrics;
-use crate::sync_timer::SyncTimer;
+use crate::work_timer::WorkTimer;
 
 /// The interval between log maintenance runs while idle.
 const MAINTAIN_INTERVAL: Duration = Duration::from_millis(200);
@@ -66,7 +66,7 @@ pub struct LogProgress {
     durable: AtomicU64,
     is_batching: AtomicBool,
     /// How long its appends take.
-    pub syncs: SyncTimer,
+    pub syncs: WorkTimer,
 }
 
 impl LogProgress {

@@ -40,7 +40,7 @@ use crate::replica::group::CommittedEntry;
 use crate::replica::handle::damage::StateDamage;
 use crate::replica::snapshots::StagedSnapshots;
 use crate::request::{ProposalOutcome, respond_all};
-use crate::sync_timer::{SyncTimer, Timing};
+use crate::work_timer::{Timing, WorkTimer};
 
 /// Batched responses older than this are sent before the next entry is applied, since applying may
 /// read from disk.
@@ -156,13 +156,13 @@ pub(crate) struct Applier {
 /// A handle to the apply threads.
 pub(crate) struct ApplyPool {
     threads: Vec<Arc<Inbox<ApplyInput>>>,
-    probes: Arc<SyncTimer>,
+    probes: WorkTimer,
 }
 
 impl ApplyPool {
     pub(crate) fn new(threads: usize) -> Self {
         let inbox = || Arc::new(Inbox::new(usize::MAX));
-        Self { threads: (0..threads).map(|_| inbox()).collect(), probes: Arc::default() }
+        Self { threads: (0..threads).map(|_| inbox()).collect(), probes: WorkTimer::default() }
     }
 
     /// Returns the delay of the slowest thread's probe, and sends new ones if all have arrived.

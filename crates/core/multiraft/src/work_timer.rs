@@ -1,24 +1,24 @@
-//! Measures how long the log's disk currently takes to sync, or a thread to reach a probe.
+//! Measures how long repeated work currently takes, such as a sync or a probe of a queue.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// A sync that takes this long is slow.
+/// Work that takes this long is slow.
 const SLOW: Duration = Duration::from_millis(250);
-/// How long a slow sync is remembered, which exceeds the longest election timeout that it causes.
+/// How long slow work is remembered, which exceeds the longest election timeout that it causes.
 const SLOW_MEMORY: Duration = Duration::from_secs(10);
 
-/// The durations of recent syncs and of those in flight.
+/// The durations of recent work and of that in flight.
 #[derive(Debug, Default)]
-pub struct SyncTimer(Mutex<State>);
+pub struct WorkTimer(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// When each sync in flight started.
+    /// When each measurement in flight started.
     running: Vec<Instant>,
-    /// The longest sync that ended since the last sample.
+    /// The longest one that ended since the last sample.
     longest: Duration,
     last: Duration,
     last_ended: Option<Instant>,
@@ -26,43 +26,40 @@ struct State {
 }
 
 /// A measurement that ends when it is dropped.
-pub(crate) struct Timing(Arc<SyncTimer>, Instant);
+pub(crate) struct Timing(Arc<Mutex<State>>, Instant);
 
 impl Drop for Timing {
     fn drop(&mut self) {
-        self.0.0.lock().finish(self.1, Instant::now());
+        self.0.lock().finish(self.1, Instant::now());
     }
 }
 
-impl SyncTimer {
-    /// Starts a measurement that another thread ends.
-    pub(crate) fn start(self: &Arc<Self>) -> Timing {
+impl WorkTimer {
+    /// Starts a measurement that another thread may end.
+    pub(crate) fn start(&self) -> Timing {
         let started = Instant::now();
         self.0.lock().running.push(started);
-        Timing(Arc::clone(self), started)
+        Timing(Arc::clone(&self.0), started)
     }
 
-    /// Runs and measures a write with its sync.
-    pub fn time<T>(&self, sync: impl FnOnce() -> T) -> T {
-        let started = Instant::now();
-        self.0.lock().running.push(started);
-        let result = sync();
-        self.0.lock().finish(started, Instant::now());
-        result
+    /// Runs and measures `work`.
+    pub fn time<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _timing = self.start();
+        work()
     }
 
-    /// Returns the longest of the last sync, those in flight, and those since the previous call.
+    /// Returns the longest of the last duration, those in flight, and those since the last call.
     pub fn sample(&self) -> Duration {
         self.0.lock().sample(Instant::now())
     }
 
-    /// Returns whether a sync is slow, or recently was.
+    /// Returns whether the work is slow, or recently was.
     #[must_use]
     pub fn was_slow(&self) -> bool {
         self.0.lock().was_slow(Instant::now())
     }
 
-    /// Returns whether no sync has run for `period`.
+    /// Returns whether no work has run for `period`.
     #[must_use]
     pub fn is_idle_for(&self, period: Duration) -> bool {
         let state = self.0.lock();
