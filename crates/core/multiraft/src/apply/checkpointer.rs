@@ -12,7 +12,8 @@ use quorate_storage::{Database, DeltaBudget, Disk, DiskLevel, ShardStore, Storag
 use tokio::sync::oneshot;
 use tracing::debug;
 
-use crate::apply::pool::{ApplyInput, ApplyPool, Freeze};
+use crate::apply::pool::applier::Freeze;
+use crate::apply::pool::{ApplyInput, ApplyPool};
 use crate::fatal::FatalHook;
 use crate::limits::EngineLimits;
 use crate::log_writer::LogProgress;

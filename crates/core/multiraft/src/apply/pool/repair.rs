@@ -4,7 +4,8 @@ use quorate_raft::{GroupId, Index, ReplicationSession};
 use quorate_state_machine::{ApplyError, StateMachine};
 use tracing::{info, warn};
 
-use super::{Applier, ApplyThread, publish_map};
+use super::ApplyThread;
+use super::applier::{Applier, publish_map};
 use crate::panic_guard::guarded;
 use crate::replica::handle::damage::StateDamage;
 
