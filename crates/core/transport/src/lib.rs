@@ -93,9 +93,9 @@ pub use peer_marks::{
     PeerMark, PeerMarkMap, PeerMarkStore, SAVE_INTERVAL, StartId, StoredPeerMarks,
 };
 pub use service::PeerService;
+pub use snapshot::sender::SnapshotPermit;
 pub use snapshot::{
-    CHUNK_BYTES_MAX, CopyPace, SnapshotError, SnapshotHeader, SnapshotPermit, SnapshotSink,
-    SnapshotSource,
+    CHUNK_BYTES_MAX, CopyPace, SnapshotError, SnapshotHeader, SnapshotSink, SnapshotSource,
 };
 
 use pace::Pace;
@@ -415,7 +415,7 @@ impl Transport {
     /// # Errors
     /// The node is not a peer.
     pub async fn snapshot_permit(&self, to: NodeId) -> Result<SnapshotPermit, SnapshotError> {
-        snapshot::acquire_permit(&self.shared, to).await
+        snapshot::sender::acquire_permit(&self.shared, to).await
     }
 
     /// Adds the authentication header to a request that is forwarded to `node`. Returns `false` if

@@ -197,11 +197,11 @@ impl wire::peer_server::Peer for PeerService {
         request: Request<Streaming<wire::SnapshotRequest>>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let shared = self.shared()?;
-        let (responses, stream) = mpsc::channel(snapshot::RESPONSES_MAX);
+        let (responses, stream) = mpsc::channel(snapshot::receiver::RESPONSES_MAX);
         let service = self.clone();
         tokio::spawn(async move {
             let received =
-                snapshot::receive(&service.inner.handshake, &shared, request, &responses);
+                snapshot::receiver::receive(&service.inner.handshake, &shared, request, &responses);
             let response = received.await.map(|outcome| wire::SnapshotResponse {
                 node_id: shared.local.node.0,
                 refusal: outcome.err().unwrap_or_default(),
