@@ -16,5 +16,6 @@ mod many_nodes;
 pub(crate) mod membership;
 mod placement;
 mod resharding;
+mod slow_links;
 mod slow_nodes;
 mod snapshots;

@@ -19,13 +19,13 @@ use crate::ops::metrics::total;
 
 const SLOW: &str = "quorate_node_slow";
 
-fn set_links_of(cluster: &Cluster, node: u64, link: Link) {
+pub(super) fn set_links_of(cluster: &Cluster, node: u64, link: Link) {
     let peers = cluster.ids().into_iter().filter(|id| *id != node);
     let links = Vec::from_iter(peers.flat_map(|peer| [(node, peer), (peer, node)]));
     cluster.links().set_all(&links, link);
 }
 
-fn delayed(millis: u64, bytes_per_second: u64) -> Link {
+pub(super) fn delayed(millis: u64, bytes_per_second: u64) -> Link {
     Link::Slow { delay: Duration::from_millis(millis), jitter: Duration::ZERO, bytes_per_second }
 }
 
