@@ -64,8 +64,7 @@ impl Deletion<'_> {
         // Even if it is too large, this checks the rights to the whole range before any key is
         // deleted, and names the range in the audit log.
         let whole = self.commit(vec![txn_operation::Kind::DeleteRange(range.clone())]).await;
-        let reason = whole.as_ref().err().map(|error| error.failure.reason());
-        if !matches!(reason, Some(Reason::TooLarge | Reason::NoPartition)) {
+        if !whole.as_ref().is_err_and(needs_parts) {
             return whole;
         }
         let mut scan = ScanRequest {
@@ -124,6 +123,16 @@ impl Deletion<'_> {
     }
 }
 
+/// Whether a refused range delete can succeed with named keys.
+fn needs_parts(error: &HttpError) -> bool {
+    match error.failure.reason() {
+        Reason::TooLarge | Reason::NoPartition => true,
+        // The keyspace requires the level `all`, and the range spans shards.
+        Reason::BadRequest => error.failure.field == "ack",
+        _ => false,
+    }
+}
+
 fn delete_step(key: &Bytes) -> txn_operation::Kind {
     let action = Some(Action::Delete(DeleteAction {}));
     txn_operation::Kind::Key(BatchOperation { key: key.clone(), action, ..Default::default() })
@@ -163,5 +172,11 @@ mod tests {
             let error = deletion.run(TxnRange::default()).await.unwrap_err();
             assert_eq!((error.failure.reason(), &backend.1.lock().unwrap()[..]), (reason, methods));
         }
+    }
+
+    #[test]
+    fn a_mandatory_level_is_the_only_bad_request_that_parts_avoid() {
+        assert!(needs_parts(&HttpError::invalid("ack", "scripted")));
+        assert!(!needs_parts(&HttpError::invalid("program", "scripted")));
     }
 }
