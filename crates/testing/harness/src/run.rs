@@ -2,6 +2,7 @@
 
 mod availability;
 mod ballast;
+mod draw;
 mod episodes;
 mod plan;
 mod testbed;

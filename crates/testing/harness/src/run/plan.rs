@@ -46,6 +46,10 @@ pub struct Plan {
     /// Whether nodes use their default settings. Otherwise they get little memory and a random log
     /// store, to provoke rare events.
     pub defaults: bool,
+    /// Node settings as `NAME=VALUE`, which override those that the run would choose.
+    pub settings: Vec<String>,
+    /// Whether to use TLS and authentication even if no fault needs them.
+    pub secure: bool,
     /// Whether the cluster splits and merges the workload's shards by itself throughout the run.
     pub auto_reshard: bool,
     /// How peers and clients reach the nodes.
@@ -85,6 +89,8 @@ impl Plan {
             rate: None,
             timeout: load.timeout,
             defaults: false,
+            settings: Vec::new(),
+            secure: false,
             auto_reshard: false,
             network: Network::Proxies,
             older: None,
@@ -120,6 +126,9 @@ impl Plan {
         };
         let [program, older] = [program, older].map(Option::unwrap_or_default);
         let defaults = if self.defaults { " --defaults" } else { "" };
+        let secure = if self.secure { " --secure" } else { "" };
+        let settings: Vec<String> = self.settings.iter().map(|it| format!(" --set {it}")).collect();
+        let settings = settings.concat();
         let reshard = if self.auto_reshard { " --auto-reshard" } else { "" };
         let unfenced = if self.unfenced { " --unfenced" } else { "" };
         let keyspace = self.keyspace.map_or_else(String::new, |it| match it.etcd {
@@ -134,7 +143,7 @@ impl Plan {
             format!("{keyspace}{ack}{rate}{timeout}{defaults}{network}{older}{program}{bug}");
         format!(
             "kvharness run --workload {} --faults {faults} --time {}s --seed {} --nodes {} \
-             --shards {} --processes {}{rest}{reshard}{unfenced}",
+             --shards {} --processes {}{rest}{reshard}{unfenced}{secure}{settings}",
             self.workload,
             self.time.as_secs(),
             self.seed,
@@ -164,7 +173,7 @@ impl Plan {
 
     /// Whether the run uses TLS and authentication.
     pub(super) fn is_secure(&self) -> bool {
-        self.faults.contains(&FaultKind::Rotate)
+        self.secure || self.faults.contains(&FaultKind::Rotate)
     }
 
     /// Returns the largest replication factor, so that faults of a majority hit all shards. No
@@ -206,6 +215,12 @@ impl Plan {
                 arguments.push("--rest-after=300ms".to_owned());
             }
         }
+        for setting in &self.settings {
+            // A node refuses a repeated flag.
+            let flag = format!("--{setting}");
+            arguments.retain(|usual| usual.split('=').next() != flag.split('=').next());
+            arguments.push(flag);
+        }
         let nodes = self.nodes + self.readers().len() as u64;
         let shards = if self.keyspace.is_some() { 1 } else { self.shards };
         ClusterOptions { nodes, shards, network: self.network, arguments }
@@ -244,5 +259,14 @@ mod tests {
         let plan = Plan::new(Workload::Register, Vec::new(), crate::seed::DEFAULT);
         let options = plan.options(&mut StdRng::seed_from_u64(plan.seed));
         assert!(options.arguments.iter().any(|flag| flag == "--log-store=file"));
+    }
+
+    #[test]
+    fn a_setting_replaces_the_usual_flag() {
+        let settings = vec!["memory=1GiB".to_owned(), "lease-reads=true".to_owned()];
+        let plan = Plan { settings, ..Plan::new(Workload::Lease, Vec::new(), 1) };
+        let mut flags = plan.options(&mut StdRng::seed_from_u64(plan.seed)).arguments;
+        flags.retain(|flag| flag.starts_with("--memory") || flag.starts_with("--lease-reads"));
+        assert_eq!(flags, ["--memory=1GiB", "--lease-reads=true"]);
     }
 }

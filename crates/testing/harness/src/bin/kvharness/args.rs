@@ -200,6 +200,12 @@ pub(crate) struct RunArgs {
     /// Use the default node settings instead of those that provoke rare events
     #[arg(long)]
     defaults: bool,
+    /// A setting of all nodes, such as value-store=sled; may be repeated
+    #[arg(long = "set", value_name = "NAME=VALUE", value_parser = setting)]
+    settings: Vec<String>,
+    /// Use TLS and authentication, as the rotate fault does
+    #[arg(long, conflicts_with = "older")]
+    secure: bool,
     /// Make the cluster split and merge the workload's shards by itself, by writing and deleting
     /// other keys; the run is inconclusive unless both happen
     #[arg(long, conflicts_with_all = ["etcd", "older"])]
@@ -227,6 +233,13 @@ pub(crate) struct RunArgs {
 fn rate(text: &str) -> Result<f64, String> {
     let rate = text.parse::<f64>().ok().filter(|rate| (0.1..=1e6).contains(rate));
     rate.ok_or_else(|| format!("{text} is not a rate from 0.1 to 1000000 per second"))
+}
+
+fn setting(text: &str) -> Result<String, &'static str> {
+    match text.split_once('=') {
+        Some((name, _)) if name.starts_with(char::is_alphabetic) => Ok(text.to_owned()),
+        _ => Err("expected NAME=VALUE, such as memory=1GiB"),
+    }
 }
 
 fn partitioner(text: &str) -> Result<Partitioner, &'static str> {
@@ -373,6 +386,8 @@ impl RunArgs {
             processes: self.processes.unwrap_or(usual.processes),
             timeout: self.timeout,
             defaults: self.defaults,
+            settings: self.settings.clone(),
+            secure: self.secure,
             auto_reshard: self.auto_reshard,
             network,
             older: self.older.clone(),
@@ -405,7 +420,10 @@ pub(crate) struct CampaignArgs {
     /// Faults, as for `run` but without crashes
     #[arg(long, value_name = "LIST", default_value = "all", value_parser = faults)]
     pub(crate) faults: Faults,
-    /// Use the default node settings instead of those that provoke rare events
+    /// Random seed, which determines the sequence of runs and their settings [default: random]
+    #[arg(long, value_name = "N")]
+    pub(crate) seed: Option<u64>,
+    /// Use default settings instead of drawing a keyspace and node settings for each run
     #[arg(long)]
     pub(crate) defaults: bool,
     /// As for `run`; omits the workloads and faults that do not work with it
@@ -557,6 +575,20 @@ mod tests {
         let again = plan(&first.command()).expect("a plan");
         assert!(again.auto_reshard && again.faults.contains(&FaultKind::KillAll));
         assert!(!again.faults.contains(&FaultKind::KillInSnapshot));
+    }
+
+    #[test]
+    fn the_printed_command_repeats_all_that_a_campaign_draws() {
+        let drawn = |it: Plan| (it.keyspace, it.shards, it.ack, it.secure, it.settings);
+        for workload in Workload::ALL {
+            for seed in 0..20 {
+                let first = Plan::new(workload, vec![FaultKind::KillLeader], seed);
+                let first = first.with_drawn_settings();
+                let command = first.command();
+                let again = plan(&command).expect(&command);
+                assert_eq!(drawn(again), drawn(first), "{command}");
+            }
+        }
     }
 
     #[test]

@@ -8,13 +8,12 @@ use parking_lot::Mutex;
 use quorate_checker::Verdict;
 use quorate_harness::Network;
 use quorate_harness::faults::{FaultKind, Reshardings};
-use quorate_harness::keyspace::Keyspace;
 use quorate_harness::progress::Progress;
 use quorate_harness::run::{Episode, Plan, run as execute};
 use quorate_harness::workload::Workload;
-use quorate_proto::v1::Partitioner;
-use rand::Rng;
+use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
 
 use super::args::CampaignArgs;
 use super::{Fatal, summary};
@@ -22,8 +21,7 @@ use super::{Fatal, summary};
 /// Fault kinds per run. There are few, so that each gets enough time.
 const FAULTS: usize = 3;
 
-/// One run in this many has five nodes and, independently, one has an open-loop load. With
-/// `--auto-reshard`, one has a range keyspace.
+/// One run in this many has five nodes and, independently, one has an open-loop load.
 const ODD: u64 = 3;
 
 /// Requests per second of an open-loop load.
@@ -33,11 +31,13 @@ const RATE: f64 = 150.0;
 const MANY_PROCESSES: u64 = 96;
 
 pub(crate) async fn run(args: &CampaignArgs) -> Result<Verdict, Fatal> {
-    let schedule = Schedule::new(args);
-    if schedule.0.is_empty() {
+    let seed = args.seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000));
+    let schedule = Schedule::new(args, seed);
+    if schedule.times.is_empty() {
         let reason = "a campaign cannot inject any of these faults; use `kvharness run`";
         return Err(Fatal::Usage(reason.to_owned()));
     }
+    println!("campaign with --seed {seed}");
     let campaign = Arc::new(Campaign {
         args: args.clone(),
         until: Instant::now() + args.budget,
@@ -64,11 +64,15 @@ struct Campaign {
     schedule: Mutex<Schedule>,
 }
 
-/// The time scheduled so far for each pair of workload and fault.
-struct Schedule(BTreeMap<(Workload, FaultKind), Duration>);
+/// The source of a campaign's plans.
+struct Schedule {
+    /// The time scheduled so far for each pair of workload and fault.
+    times: BTreeMap<(Workload, FaultKind), Duration>,
+    random: StdRng,
+}
 
 impl Schedule {
-    fn new(args: &CampaignArgs) -> Schedule {
+    fn new(args: &CampaignArgs, seed: u64) -> Schedule {
         let suits = |workload: &Workload| !args.auto_reshard || workload.suits_auto_reshard();
         let pairs = Workload::ALL.into_iter().filter(suits).flat_map(|workload| {
             let kinds = args
@@ -83,17 +87,18 @@ impl Schedule {
             kind != FaultKind::Upgrade
                 || workload.partitioner().is_none() && !workload.crosses_shards()
         };
-        Schedule(pairs.filter(|(pair, _)| is_possible(*pair)).collect())
+        let times = pairs.filter(|(pair, _)| is_possible(*pair)).collect();
+        Schedule { times, random: StdRng::seed_from_u64(seed) }
     }
 
     /// Plans a run from the pairs that have had the least time, and among those from the workload
     /// that has.
     fn next(&mut self, args: &CampaignArgs) -> Plan {
-        let mut pairs: Vec<(Workload, FaultKind)> = self.0.keys().copied().collect();
-        pairs.shuffle(&mut rand::rng());
+        let mut pairs: Vec<(Workload, FaultKind)> = self.times.keys().copied().collect();
+        pairs.shuffle(&mut self.random);
         let mut totals = BTreeMap::<Workload, Duration>::new();
-        self.0.iter().for_each(|(pair, time)| *totals.entry(pair.0).or_default() += *time);
-        pairs.sort_by_key(|pair| (self.0[pair].as_secs(), totals[&pair.0]));
+        self.times.iter().for_each(|(pair, time)| *totals.entry(pair.0).or_default() += *time);
+        pairs.sort_by_key(|pair| (self.times[pair].as_secs(), totals[&pair.0]));
         let (workload, first) = pairs[0];
         let network = match first {
             FaultKind::Loss | FaultKind::GrayLoss => Network::Namespaces,
@@ -105,14 +110,13 @@ impl Schedule {
         let faults: Vec<FaultKind> = of_run.map(|(_, kind)| *kind).take(FAULTS).collect();
         for kind in &faults {
             // Charge the time now, so that concurrent clusters choose different pairs.
-            let time = self.0.get_mut(&(workload, *kind)).expect("it is one of the pairs");
+            let time = self.times.get_mut(&(workload, *kind)).expect("it is one of the pairs");
             *time += args.time / faults.len() as u32;
         }
-        let mut random = rand::rng();
+        let random = &mut self.random;
         let mut one_of = |number: u64| random.random_range(0..number) == 0;
         let large = faults.iter().any(|kind| kind.needs_five_nodes()) || one_of(ODD);
         let (at_rate, many) = (one_of(ODD), one_of(2));
-        let by_range = args.auto_reshard && one_of(ODD);
         // An older release may not sustain a heavy load.
         let old = faults.contains(&FaultKind::Upgrade);
         let plan = Plan::new(workload, faults, random.random_range(0..1_000_000));
@@ -122,12 +126,7 @@ impl Schedule {
             Some(processes) => Plan { processes, ..plan },
             None => plan,
         };
-        let plan = match by_range {
-            // Only the first and the last shard of a range keyspace get ballast.
-            true => Plan { keyspace: Some(Keyspace::new(Partitioner::Range)), shards: 2, ..plan },
-            false => plan,
-        };
-        Plan {
+        let plan = Plan {
             time: args.time,
             nodes: if large { 5 } else { 3 },
             defaults: args.defaults,
@@ -135,7 +134,8 @@ impl Schedule {
             network,
             older: args.older.clone(),
             ..plan
-        }
+        };
+        if args.defaults { plan } else { plan.with_drawn_settings() }
     }
 }
 
