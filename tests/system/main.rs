@@ -17,6 +17,7 @@ mod keyspaces;
 mod leases;
 mod limits;
 mod ops;
+mod pairwise;
 mod security;
 mod timing;
 mod transactions;

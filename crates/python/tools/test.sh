@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Installs the package as a user would, and runs pytest with these arguments.
+# Installs the package as a user would, and runs pytest with these arguments. Without any, it also
+# runs the pairwise suite, which needs the package.
 # QUORATE_BIN_DIR names the directory of kvnode and kvctl; the default is target/debug.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
@@ -21,8 +22,12 @@ PATH=$work/venv/bin:$PATH
 # One unoptimised build tests the git URL, makes the wheel and, with Clippy as its compiler, lints.
 RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings MATURIN_PEP517_ARGS="--profile dev" \
     pip wheel --no-cache-dir "git+file://$work/quorate.git#subdirectory=crates/python"
-pip install quorate-*-abi3-*.whl 'pytest==9.*' pytest-timeout mypy==1.18.2 grpcio-tools gevent gunicorn
+pip install quorate-*-abi3-*.whl 'pytest==9.*' pytest-timeout mypy==1.18.2 grpcio-{tools,status} \
+    gevent gunicorn
 
 stubtest quorate._native
 mypy --strict "$repository/crates/python/tests"
-pytest -p no:cacheprovider "$repository/crates/python/tests" "$@"
+status=0
+pytest -p no:cacheprovider "$repository/crates/python/tests" "$@" || status=1
+[ $# -gt 0 ] || "$repository/tests/pairwise/suite.py" || status=1
+exit $status
