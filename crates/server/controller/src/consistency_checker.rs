@@ -42,9 +42,12 @@ pub(crate) async fn stop_diverged(
             let request = OutvoteRequest { shard, replica_id: replica.replica_id, index };
             if replica.node_id == ctx.node_id() {
                 mark_diverged(ctx, request);
-            } else if let Some((mut client, request)) = ctx.peer_request(replica.node_id, request) {
+            } else {
                 // On failure, the next round finds the replica again.
-                let _ = timeout(RPC_TIMEOUT, client.outvote(request)).await;
+                ctx.call_peer(replica.node_id, request, |mut client, request| async move {
+                    client.outvote(request).await
+                })
+                .await;
             }
         }
     }
@@ -179,6 +182,8 @@ pub(crate) async fn check_on_node(
     if replica.node_id == ctx.node_id() {
         return Some(check_replica(ctx, request).await);
     }
-    let (mut client, request) = ctx.peer_request(replica.node_id, request)?;
-    Some(timeout(RPC_TIMEOUT, client.audit(request)).await.ok()?.ok()?.into_inner())
+    ctx.call_peer(replica.node_id, request, |mut client, request| async move {
+        client.audit(request).await
+    })
+    .await
 }

@@ -23,13 +23,13 @@ use quorate_state_machine::{CommandResponse, Map, map_rules};
 use quorate_transport::{PeerCredentials, Transport};
 use tokio::sync::Notify;
 use tokio::time::timeout;
-use tonic::Request;
 use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 use tracing::info;
 
 use crate::split_search::SplitSearch;
 
-/// Timeout of a request to another node.
+/// Timeout of a request to another node, apart from the time that its distance takes.
 pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A move, split or merge is cancelled after lacking a required replica for this long, because it
@@ -167,6 +167,23 @@ impl ControllerContext {
         let peer = self.transport.peer(node).filter(|peer| peer.connected)?;
         let (channel, request) = connections.request(node, &peer.address, message).ok()?;
         Some((ShapeClient::new(channel), request))
+    }
+
+    /// Calls `node`. Returns `None` if it is disconnected, fails or does not respond in time.
+    pub(crate) async fn call_peer<T, R, F>(
+        &self,
+        node: u64,
+        message: T,
+        call: impl FnOnce(ShapeClient<Channel>, Request<T>) -> F,
+    ) -> Option<R>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let (client, request) = self.peer_request(node, message)?;
+        // A new connection takes two more round trips, for TCP and TLS.
+        let limit = RPC_TIMEOUT + 3 * self.node_ctx.members.distance_to(NodeId(node));
+        let response = timeout(limit, call(client, request)).await;
+        Some(response.ok()?.ok()?.into_inner())
     }
 
     /// Returns an `AskRequest` from this node. Its receiver need not know this node.

@@ -17,10 +17,9 @@ use quorate_state_machine::command::encode_seal;
 use quorate_storage::{
     AppliedState, Database, DiskLevel, ReshardCopy, ShardInit, ShardStore, StorageError,
 };
-use tokio::time::timeout;
 use tracing::{error, warn};
 
-use crate::context::{ControllerContext, RPC_TIMEOUT};
+use crate::context::ControllerContext;
 
 /// How long a peer counts as reachable after its last message. It also lets the clocks pass the log
 /// time of every lost entry, which can be 2 s ahead of them.
@@ -65,8 +64,10 @@ pub(crate) async fn assess_all(
         if node == ctx.node_id() {
             return Some((node, assess(ctx).await));
         }
-        let (mut client, request) = ctx.peer_request(node, AssessRequest {})?;
-        Some((node, timeout(RPC_TIMEOUT, client.assess(request)).await.ok()?.ok()?.into_inner()))
+        let response = ctx.call_peer(node, AssessRequest {}, |mut client, request| async move {
+            client.assess(request).await
+        });
+        Some((node, response.await?))
     });
     join_all(asked).await.into_iter().flatten().collect()
 }

@@ -168,8 +168,12 @@ pub(crate) async fn fetch(
     if node.id == ctx.node_id() {
         return Some((node.id, local(ctx)));
     }
-    let (mut client, request) = ctx.peer_request(node.id, SurveyRequest { map_epoch })?;
-    let response = timeout(RPC_TIMEOUT, client.survey(request)).await.ok()?.ok()?.into_inner();
+    let request = SurveyRequest { map_epoch };
+    let response =
+        ctx.call_peer(node.id, request, |mut client, request| async move {
+            client.survey(request).await
+        })
+        .await?;
     (response.incarnation == node.incarnation).then_some((node.id, response))
 }
 

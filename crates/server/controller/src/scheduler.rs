@@ -188,8 +188,10 @@ async fn drive(
     if leader == ctx.node_id() {
         return Some(reshape(ctx, request).await);
     }
-    let (mut client, request) = ctx.peer_request(leader, request)?;
-    Some(timeout(RPC_TIMEOUT, client.reshape(request)).await.ok()?.ok()?.get_ref().stage())
+    let response = ctx.call_peer(leader, request, |mut client, request| async move {
+        client.reshape(request).await
+    });
+    Some(response.await?.stage())
 }
 
 /// Takes the next step of a move in a group that this node leads.

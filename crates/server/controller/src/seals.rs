@@ -28,8 +28,10 @@ pub(crate) async fn drive(ctx: &ControllerContext, reports: &NodeReports, map: &
         if leader == ctx.node_id() {
             seal(ctx, shard).await;
         } else {
-            let (mut client, request) = ctx.peer_request(leader, SealRequest { shard })?;
-            timeout(RPC_TIMEOUT, client.seal(request)).await.ok()?.ok()?;
+            ctx.call_peer(leader, SealRequest { shard }, |mut client, request| async move {
+                client.seal(request).await
+            })
+            .await?;
         }
         Some(())
     });

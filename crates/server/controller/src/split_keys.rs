@@ -68,8 +68,11 @@ async fn ask(
     if leader == ctx.node_id() {
         return find(ctx, request).await;
     }
-    let (mut client, request) = ctx.peer_request(leader, request)?;
-    timeout(RPC_TIMEOUT, client.find_split_key(request)).await.ok()?.ok()?.into_inner().offer
+    ctx.call_peer(leader, request, |mut client, request| async move {
+        client.find_split_key(request).await
+    })
+    .await?
+    .offer
 }
 
 /// Searches a local replica. Returns `None` if there is no result yet. A search that outlasts the

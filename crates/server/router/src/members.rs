@@ -81,6 +81,12 @@ impl MemberHints {
         alive.map(|(_, it)| it.shortest).max().unwrap_or_default()
     }
 
+    /// Returns the shortest round-trip time to a node, or zero if it is unknown.
+    #[must_use]
+    pub fn distance_to(&self, node: NodeId) -> Duration {
+        self.round_trips.lock().get(&node).map(|it| it.shortest).unwrap_or_default()
+    }
+
     /// Replaces the gray failures.
     pub fn publish_faults(&self, faults: Faults) {
         self.faults.store(Arc::new(faults));

@@ -16,12 +16,12 @@ use quorate_proto::raft::v1::{AuditRequest, HeldReplica, RequestSnapshotRequest}
 use quorate_proto::v1::MapReplica;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::OrphanTree;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use super::Repair;
 use crate::consistency_checker::check_on_node;
-use crate::context::{ControllerContext, RPC_TIMEOUT};
+use crate::context::ControllerContext;
 use crate::reports;
 
 /// How often a step of the replacement is checked or repeated.
@@ -84,10 +84,12 @@ impl Repair {
 
     async fn request_snapshot(&self, leader: &MapReplica) {
         let request = RequestSnapshotRequest { shard: self.group.0, replica_id: self.replica.0 };
-        if let Some((mut client, request)) = self.ctx.peer_request(leader.node_id, request) {
-            // The next round repeats it, and the leader ignores it while it is sending.
-            let _ = timeout(RPC_TIMEOUT, client.request_snapshot(request)).await;
-        }
+        // The next round repeats it, and the leader ignores it while it is sending.
+        self.ctx
+            .call_peer(leader.node_id, request, |mut client, request| async move {
+                client.request_snapshot(request).await
+            })
+            .await;
     }
 }
 
