@@ -20,9 +20,9 @@ use super::slow_nodes::{delayed, set_links_of};
 use crate::crdt;
 
 const VALUE_BYTES: usize = 4 << 10;
-/// Over the link, the rows take about 8 s, the changes 4 s, and two sets in one exchange 12 s.
+/// Over the link, the rows and the changes take about 8 s each, and two sets in one exchange 12 s.
 const ROWS: u64 = 100;
-const CHANGES: u64 = 32;
+const CHANGES: u64 = 100;
 const MEMBERS: u32 = 240;
 
 async fn fill(cluster: &Cluster, keyspace: &str, count: u64) {

@@ -31,7 +31,8 @@ use crate::outcome::retry_after;
 use crate::routing::{not_led, replaced};
 
 pub use health::{
-    Contact, contact, is_cut_off, is_impaired, is_out_of_reach, is_suspect, skips_replica,
+    Contact, contact, is_cut_off, is_impaired, is_linked, is_out_of_reach, is_suspect,
+    skips_replica,
 };
 pub use order::next_hop;
 use order::{LeaderRoute, by_distance, by_health, leader_route};

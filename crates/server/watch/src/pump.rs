@@ -55,8 +55,8 @@ async fn fill(source: &Source, shard: GroupId, feed: &Feed) {
         }
         head = head.filter(|_| paused <= PAUSE_MAX);
         request.from = head.clone().map(Into::into);
-        let started = Instant::now();
-        let read = source.read(&request, None, limit.get()).await;
+        let (started, given) = (Instant::now(), limit.get());
+        let read = source.read(&request, None, given).await;
         limit.record(started.elapsed());
         let page = match read {
             Ok(page) => page,
@@ -65,6 +65,7 @@ async fn fill(source: &Source, shard: GroupId, feed: &Feed) {
                 head = None;
                 continue;
             }
+            Err(_) if source.was_slow(shard, started.elapsed(), given) => continue,
             Err(_) => {
                 let since = failing_since.get_or_insert(started);
                 feed.set_unavailable(since.elapsed() >= UNAVAILABLE_AFTER);

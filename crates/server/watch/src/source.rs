@@ -11,7 +11,7 @@ use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::raft::v1::changes_client::ChangesClient;
 use quorate_proto::raft::v1::{ReadChangesRequest, ReadChangesResponse};
 use quorate_proto::v1::{Failure, MapShard, Reason, WatchEvent};
-use quorate_raft::GroupId;
+use quorate_raft::{GroupId, NodeId};
 use quorate_router::connections::Pool;
 use quorate_router::context::RequestContext;
 use quorate_router::forward::{Forward, LostResponse, Patience};
@@ -33,6 +33,8 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// page can take much longer on a slow link.
 pub(crate) const CALL_LIMIT: TimeLimit =
     TimeLimit::new(Duration::from_secs(3), Duration::from_secs(60));
+/// A read that exceeds this limit has failed, even if the replicas' nodes are heard from.
+const SLOW_READ_MAX: Duration = Duration::from_secs(15);
 
 pub(crate) struct Source {
     pub node_ctx: Arc<NodeContext>,
@@ -81,6 +83,14 @@ impl Source {
             }
         }
         Err(unavailable(shard, "has no current replica within reach"))
+    }
+
+    /// Returns whether a read that failed after `took` may only have needed a longer `limit`.
+    pub fn was_slow(&self, shard: GroupId, took: Duration, limit: Duration) -> bool {
+        let is_linked = |node| node != self.node_ctx.node && peers::is_linked(&self.node_ctx, node);
+        let Ok(map) = self.node_ctx.map() else { return false };
+        let mut replicas = map.shard(shard).into_iter().flat_map(|owner| &owner.replicas);
+        took >= limit && limit < SLOW_READ_MAX && replicas.any(|it| is_linked(NodeId(it.node_id)))
     }
 
     async fn read_remote(

@@ -365,6 +365,7 @@ impl Watch {
                 let (input, metrics) = (&mut self.inputs[i], &self.hub.source.metrics);
                 let failing_since = input.failing_since.take();
                 input.is_fetching = false;
+                let was_slow = self.hub.source.was_slow(shard, took, input.fetch_limit.get());
                 input.fetch_limit.record(took);
                 match page {
                     Ok(page) => {
@@ -375,6 +376,7 @@ impl Watch {
                         metrics.watch_compacted.inc();
                         return Err(*failure);
                     }
+                    Err(_) if was_slow => input.failing_since = failing_since,
                     Err(_) => input.failing_since = failing_since.or(Some(Instant::now())),
                 }
             }

@@ -87,7 +87,9 @@ pub fn skips_replica(
     context.hops < HOPS_MAX && is_impaired(node_ctx, shard, leadership)
 }
 
-fn is_linked(node_ctx: &NodeContext, peer: NodeId) -> bool {
+/// Whether this node currently hears from `peer`.
+#[must_use]
+pub fn is_linked(node_ctx: &NodeContext, peer: NodeId) -> bool {
     !node_ctx.members.is_link_down(peer) && (node_ctx.is_connected)(peer)
 }
 
