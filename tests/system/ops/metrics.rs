@@ -31,7 +31,7 @@ use crate::durability::crash_points::{arm, disarm, use_seeded};
 use crate::guards::probes::{self, Input};
 
 /// Metrics that do not move, and why.
-const CONSTANT: [(&str, &str); 86] = [
+const CONSTANT: &[(&str, &str)] = &[
     ("quorate_throttled_seconds", "the suite `api::overload` checks it"),
     ("quorate_etcd_watchers", "the suite `etcd::watches` checks it"),
     ("quorate_etcd_watch_events", "the same"),

@@ -93,7 +93,7 @@ mod tests {
         let failures = JobFailures::new(|_| Counter::default());
         let [full, slow] = [Reason::Overloaded, Reason::ReadTimeout].map(|it| Failure::of(it, ""));
         (0..3).for_each(|shard| failures.report(Job::Retention, GroupId(shard), &full));
-        assert_eq!(failures.counts.each_ref().map(Counter::get), [0, 3, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(failures.counts.each_ref().map(Counter::get), [0, 3, 0, 0, 0, 0, 0, 0, 0]);
         assert!(!failures.is_due(Job::Retention, &full));
         assert!(failures.is_due(Job::Retention, &slow) && failures.is_due(Job::KeyExpiry, &full));
         tokio::time::advance(LOG_INTERVAL).await;
