@@ -386,6 +386,7 @@ ORDERS = {
     "Cluster.Resize": ({"nodes": 9}, "of 9 nodes"),
     "Cluster.RecoverShards": ({}, "no shard needs"),
     "Cluster.SetZones": ({}, "any zone"),
+    "Cluster.SetSetting": ({"name": "move-rate", "value": "1024MiB"}, "is 1GiB"),
     "Cluster.SetBalance": ({"order": 2}, "is off"),
     "Cluster.CancelMove": ({"shard": 1}, "has no move"),
     "Cluster.SplitShard": ({"shard": 1}, "is being split"),

@@ -16,6 +16,7 @@ mod many_nodes;
 pub(crate) mod membership;
 mod placement;
 mod resharding;
+mod settings;
 mod slow_links;
 mod slow_nodes;
 mod snapshots;

@@ -211,6 +211,7 @@ async fn call_method(
         AdminRequest::CancelMove(it) => call!(cancel_move, it),
         AdminRequest::Resize(it) => call!(resize, it),
         AdminRequest::RecoverShards(it) => call!(recover_shards, it),
+        AdminRequest::SetSetting(it) => call!(set_setting, it),
         AdminRequest::VerifyShard(it) => call!(verify_shard, it),
         AdminRequest::ListMoves(it) => call!(list_moves, it),
         AdminRequest::CreateKeyspace(it) => call!(KeyspacesClient::new, create_keyspace, it),

@@ -134,6 +134,12 @@ impl ClusterMap {
         self.is_tombstoned(group, replica)
     }
 
+    /// Returns the names and values of the settings that override those of the nodes.
+    pub fn stored_settings(&self) -> impl Iterator<Item = (&str, &str)> {
+        let all = self.policy.iter().flat_map(|policy| &policy.settings);
+        all.map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
     /// Returns the move in progress for a group.
     #[must_use]
     pub fn move_of(&self, group: u64) -> Option<&MapMove> {

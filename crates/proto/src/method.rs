@@ -192,6 +192,7 @@ macro_rules! methods {
                 CancelMove: cancel_move(CancelMoveRequest) -> CancelMoveResponse;
                 Resize: resize(ResizeRequest) -> ResizeResponse;
                 RecoverShards: recover_shards(RecoverShardsRequest) -> RecoverShardsResponse;
+                SetSetting: set_setting(SetSettingRequest) -> SetSettingResponse;
             }
             admin (Cluster, Idempotent, Admin, Right(Cluster)) {
                 VerifyShard: verify_shard(VerifyShardRequest) -> VerifyShardResponse;

@@ -23,6 +23,7 @@ impl Order {
             Order::DropKeyspace(request) => request.dry_run,
             Order::Resize(request) => request.dry_run,
             Order::RecoverShards(request) => request.dry_run,
+            Order::SetSetting(request) => request.dry_run,
             Order::AcceptTime(_) => false,
             Order::ListMoves(_) | Order::VerifyShard(_) => true,
         }

@@ -125,6 +125,9 @@ pub const SKIP_REVISION_LEVEL: u32 = 8;
 /// can be split to spread their load and merged again.
 pub const BOUNDARY_LEVEL: u32 = 8;
 
+/// The cluster version from which the map stores settings that override those of the nodes.
+pub const SETTINGS_LEVEL: u32 = 8;
+
 /// The cluster version from which a write treats a key that is past its deadline as expired.
 pub const OVERDUE_LEVEL: u32 = 8;
 

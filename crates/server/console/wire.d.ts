@@ -84,6 +84,7 @@ interface NodeStatus {
   disk?: { used_bytes: U64; free_bytes: U64 };
   memory?: { resident_bytes: U64; budget_bytes: U64 };
   replicas: ReplicaStatus[]; peers: PeerStatus[];
+  settings: { name: string; value: string; source: string }[];
 }
 interface PeerStatus {
   node_id: U64; connected: boolean; detail: string; round_trip?: Duration; clock_offset_ms?: string;

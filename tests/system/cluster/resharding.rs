@@ -350,7 +350,7 @@ async fn a_large_shard_splits_by_itself_and_is_not_merged_back() {
     }
     will_say(&cluster, "events", "shard 1 is split into shard 2 and shard 3");
     is_whole(&cluster).await;
-    says(&cluster, "shard merge 2", 5, "--shard-split-bytes");
+    says(&cluster, "shard merge 2", 5, "kvctl cluster set shard-split-bytes");
     says(&cluster, "status", 0, "2 of 2 shards");
 }
 

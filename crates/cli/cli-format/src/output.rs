@@ -26,6 +26,7 @@ pub mod leases;
 pub mod message;
 pub mod moves;
 mod recovery;
+mod settings;
 pub mod table;
 mod top;
 mod transactions;

@@ -322,6 +322,10 @@ about! {
         let order = it.order().as_str_name().trim_start_matches("BALANCE_ORDER_");
         change!(it, "balance {}", order.to_lowercase())
     };
+    SetSettingRequest => |it| match &it.value {
+        Some(value) => change!(it, "set {} to {value}", it.name),
+        None => change!(it, "unset {}", it.name),
+    };
     SplitShardRequest => |it| match it.at {
         0 if !it.at_key.is_empty() => change!(it, "shard {} at a key", it.shard),
         0 => change!(it, "shard {} in the middle", it.shard),

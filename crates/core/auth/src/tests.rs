@@ -280,6 +280,9 @@ fn administrative_requests_are_described_in_plain_text() {
         "node 2, labels [zone=a]",
     );
     check(&SetBalanceRequest { order: 2, ..Default::default() }, "balance off");
+    let unset = SetSettingRequest { name: "move-rate".into(), ..Default::default() };
+    check(&unset, "unset move-rate");
+    check(&SetSettingRequest { value: Some("1GiB".into()), ..unset }, "set move-rate to 1GiB");
     let limits = Some(PrincipalLimits { requests_per_second: 5, ..Default::default() });
     let change = Some(Change::SetLimits(SetLimits { user: "ada".into(), limits }));
     check(

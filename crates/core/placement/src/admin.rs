@@ -59,6 +59,7 @@ pub fn execute(
         Order::SetReplicas(it) => set_replicas(map, reports, it.replicas),
         Order::SetZones(it) => set_zones(map, reports, it.of_leaders, &it.zones),
         Order::SetBalance(it) => set_balance(map, it.order()),
+        Order::SetSetting(it) => Ok(set_setting(map, &it.name, it.value.as_deref())),
         Order::CancelMove(it) => cancel_move(map, reports, it.shard),
         Order::SplitShard(it) => shards::split(map, reports, it),
         Order::MergeShards(it) => shards::merge(map, reports, it.shard, it.neighbour),
@@ -73,7 +74,13 @@ pub fn execute(
     if !before.changes_to(map).is_empty() {
         message += &check_reachable(&before, map, reports, order)?;
         map.note(message.clone());
-        if !matches!(order, Order::SetBalance(_) | Order::CancelMove(_) | Order::AcceptTime(_)) {
+        if !matches!(
+            order,
+            Order::SetBalance(_)
+                | Order::SetSetting(_)
+                | Order::CancelMove(_)
+                | Order::AcceptTime(_)
+        ) {
             rebalance(map);
         }
     }
@@ -473,6 +480,17 @@ fn set_balance(map: &mut ClusterMap, order: BalanceOrder) -> AdminResult {
     };
     (policy.balance_off, policy.balancing) = (is_off, order != BalanceOrder::Off);
     Ok(message.to_owned())
+}
+
+/// Stores or removes a value, which the caller has validated.
+fn set_setting(map: &mut ClusterMap, name: &str, value: Option<&str>) -> String {
+    let settings = &mut map.policy.get_or_insert_default().settings;
+    let Some(value) = value else {
+        settings.remove(name);
+        return format!("{name} is unset; each node uses its own value");
+    };
+    settings.insert(name.to_owned(), value.to_owned());
+    format!("{name} is {value} on every node")
 }
 
 /// Replaces the accepted time. A lower one corrects a mistake, but takes no log time back.

@@ -198,7 +198,7 @@ impl Observer {
         } else if is_whole(map, shard) && !self.saturates(hotspot, shard) {
             "it is split only if it saturates its node"
         } else if reports.limits.split_load == 0 {
-            "--shard-split-load is 0"
+            "splits for load are off (`kvctl cluster set shard-split-load`)"
         } else if map.cluster_version < BOUNDARY_LEVEL {
             "it is split once the upgrade of the cluster is complete"
         } else if is_near_shard_limit(map) {

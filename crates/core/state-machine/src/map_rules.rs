@@ -15,7 +15,7 @@ use quorate_proto::{
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
     version::{
         BOUNDARY_LEVEL, DELETE_IN_PARTS_LEVEL, KEPT_COPY_LEVEL, MARK_LEVEL, NAME_LEVEL,
-        RECOVERY_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL,
+        RECOVERY_LEVEL, SETTINGS_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL,
     },
 };
 use thiserror::Error;
@@ -75,6 +75,8 @@ pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
         version >= DELETE_IN_PARTS_LEVEL || !deletes_in_parts,
         "cluster version {version} has no deletions in parts"
     );
+    let has_settings = map.stored_settings().next().is_some();
+    rule!(version >= SETTINGS_LEVEL || !has_settings, "cluster version {version} has no settings");
     check_nodes(&map.nodes)?;
     check_shards(map)?;
     keyspaces::check(map)?;

@@ -3,9 +3,12 @@
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
+use clap::ValueEnum;
 use quorate_client::{AdminRequest, Error};
 
-use self::args::{BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShardCommand};
+use self::args::{
+    BalanceCommand, ClusterCommand, MoveCommand, NodeCommand, Setting, ShardCommand, Tunable,
+};
 use super::verify::verify;
 use crate::cli::Encodings;
 use crate::cli::node::NodeRef;
@@ -95,6 +98,11 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
                 context.forbid_keyspace("use `kvctl keyspace alter` for one keyspace")?;
                 setting_request(setting, change.dry_run)
             }
+            ClusterCommand::Unset { setting } => {
+                context.forbid_keyspace("use `kvctl keyspace alter` for one keyspace")?;
+                store_request(setting, None, change.dry_run)
+            }
+            ClusterCommand::Settings => return super::cluster::settings(context).await,
             ClusterCommand::Resize { nodes, only, no_wait, .. } => {
                 waits = !no_wait;
                 request!(Resize, ResizeRequest { nodes, only, dry_run: change.dry_run })
@@ -223,6 +231,7 @@ fn balance_request(command: &BalanceCommand, dry_run: bool) -> AdminRequest {
 
 fn setting_request(setting: Setting, dry_run: bool) -> AdminRequest {
     let of_leaders = matches!(setting, Setting::LeaderZones(_));
+    let store = |setting, value| store_request(setting, Some(value), dry_run);
     match setting {
         Setting::Replicas { count } => {
             request!(SetReplicas, SetReplicasRequest { replicas: count, dry_run })
@@ -230,7 +239,19 @@ fn setting_request(setting: Setting, dry_run: bool) -> AdminRequest {
         Setting::ReplicaZones(it) | Setting::LeaderZones(it) => {
             request!(SetZones, SetZonesRequest { of_leaders, zones: it.zones, dry_run })
         }
+        Setting::RepairAfter { duration } => store(Tunable::RepairAfter, duration),
+        Setting::MoveRate(it) => store(Tunable::MoveRate, it.size),
+        Setting::MoveRateBusy(it) => store(Tunable::MoveRateBusy, it.size),
+        Setting::MoveRateSpare(it) => store(Tunable::MoveRateSpare, it.size),
+        Setting::ShardSplitBytes(it) => store(Tunable::ShardSplitBytes, it.size),
+        Setting::ShardSplitLoad { requests } => store(Tunable::ShardSplitLoad, requests),
+        Setting::ShardMergeBytes(it) => store(Tunable::ShardMergeBytes, it.size),
     }
+}
+
+fn store_request(setting: Tunable, value: Option<String>, dry_run: bool) -> AdminRequest {
+    let name = setting.to_possible_value().map(|it| it.get_name().to_owned()).unwrap_or_default();
+    request!(SetSetting, SetSettingRequest { name, value, dry_run })
 }
 
 /// Lists the moves. Retries for `grace_period`, because the meta group may itself be moving.

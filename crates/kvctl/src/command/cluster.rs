@@ -76,6 +76,28 @@ async fn print_nodes(context: &mut Context, view: &mut ClusterView) -> Result<()
     Ok(context.output.nodes(view)?)
 }
 
+/// Prints the settings that `cluster set` can store, as each node applies them.
+pub async fn settings(context: &mut Context) -> Result<Exit> {
+    let view = fetch_view(context).await?;
+    if view.responding() == 0 {
+        return Ok(report_unreachable(context, &view));
+    }
+    for node in &view.nodes {
+        let why = match &node.status {
+            Err(why) => crate::encoding::escape(why.as_bytes()),
+            Ok(status) if status.settings.is_empty() => {
+                "it is starting, or needs an upgrade".into()
+            }
+            Ok(_) => continue,
+        };
+        if let Some(id) = node.id {
+            context.remark(format!("the settings of n{id} are unknown: {why}"));
+        }
+    }
+    context.output.settings(&view)?;
+    Ok(Exit::Done)
+}
+
 /// Prints the state of the cluster once, or repeatedly with `--watch`.
 async fn show(
     context: &mut Context,

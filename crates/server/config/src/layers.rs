@@ -114,6 +114,11 @@ impl Layers {
     pub fn get(&self, key: Key) -> Option<&(String, Source)> {
         self.values.get(&key)
     }
+
+    /// Sets a value, in place of that of any other source.
+    pub(super) fn set(&mut self, key: Key, value: &str, source: Source) {
+        self.values.insert(key, (value.to_owned(), source));
+    }
 }
 
 /// Decodes a configuration file, which may start with a byte order mark.

@@ -24,6 +24,7 @@ mod resolve;
 mod setting_value;
 mod show;
 mod source;
+mod tunables;
 mod validate;
 mod value;
 
@@ -59,6 +60,7 @@ pub use quorate_util::units::parse_duration;
 pub use resolve::{EffectiveSetting, Resolved, resolve};
 pub use show::table;
 pub use source::Source;
+pub use tunables::{OwnTunables, Tunables, parse_tunable};
 pub use value::{FilePath, HostPort, LogStore, Size};
 
 /// The default client port.
@@ -289,19 +291,13 @@ macros::settings! {
         ///
         /// Repairs are throttled only while clients saturate the CPU. A move is not throttled if it
         /// could then not keep up with the writes to its shard.
-        MoveRateBusy "move-rate-busy" move_rate_busy: Size =>
-            (Size((move_rate.0 / 8).max(1 << 20)), "an eighth of move-rate, at least 1MiB"),
+        MoveRateBusy "move-rate-busy" move_rate_busy: Size => tunables::busy_rate(move_rate),
             check at_least_one_mib;
 
         /// Rate that replaces --move-rate-busy while a node has CPU time to spare [default:
         /// --move-rate-busy if that is set, else five eighths of --move-rate]
         MoveRateSpare "move-rate-spare" move_rate_spare: Size =>
-            match resolver.is_set(Key::MoveRateBusy) {
-                true => (move_rate_busy, "as move-rate-busy"),
-                false => {
-                    (Size(move_rate_busy.0.max(move_rate.0 / 8 * 5)), "five eighths of move-rate")
-                }
-            },
+            tunables::spare_rate(resolver, move_rate, move_rate_busy),
             check at_least_one_mib;
 
         /// Keys per second that this node deletes when many expire together
@@ -328,13 +324,8 @@ macros::settings! {
 
         /// Merge idle neighbours from an automatic split when they total at most this size; 0B =
         /// never [default: a quarter of --shard-split-bytes, at most 128MiB]
-        ShardMergeBytes "shard-merge-bytes" shard_merge_bytes: Size => (
-            Size(match shard_split_bytes.0 / 4 {
-                0 => 128 << 20,
-                quarter => quarter.min(128 << 20),
-            }),
-            "a quarter of shard-split-bytes, at most 128MiB"
-        );
+        ShardMergeBytes "shard-merge-bytes" shard_merge_bytes: Size =>
+            tunables::merge_bytes(shard_split_bytes);
 
         /// Allow non-loopback listeners without TLS, and non-loopback peers without --secret-file
         Insecure "insecure" insecure: bool = false;
@@ -430,6 +421,8 @@ macros::settings! {
         shards_given: bool = resolver.is_set(Key::Shards);
         /// Whether `replicas` was set explicitly.
         replicas_given: bool = resolver.is_set(Key::Replicas);
+        /// What [`Config::tunables`] needs. Read the fields of those settings only through it.
+        own_tunables: OwnTunables = OwnTunables::of(resolver);
         /// The seeded bug to enable in a test build. Set by `kvnode`.
         bugs: Bugs = Bugs::default();
     }

@@ -43,7 +43,8 @@ pub fn resolve(layers: &Layers, default_memory: u64) -> Result<Resolved, ConfigE
 
 /// The inputs for resolving settings: the layers and the machine-dependent defaults.
 pub(super) struct Resolver<'a> {
-    layers: &'a Layers,
+    /// The values that were set explicitly.
+    pub layers: &'a Layers,
     /// The default of `--memory`, in bytes.
     pub default_memory: u64,
 }

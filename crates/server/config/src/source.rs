@@ -6,6 +6,8 @@ use std::path::PathBuf;
 /// The source of the effective value of a setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
+    /// The cluster map, which `kvctl cluster set` changes.
+    Cluster,
     /// The command line.
     Flag,
     /// The named environment variable.
@@ -19,6 +21,7 @@ pub enum Source {
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Cluster => f.write_str("cluster"),
             Self::Flag => f.write_str("flag"),
             Self::Environment(name) => write!(f, "environment {name}"),
             Self::File(path, line) => write!(f, "{}:{line}", path.display()),

@@ -127,8 +127,12 @@ fn check_api_addresses(config: &Config) -> Result<(), ConfigError> {
 }
 
 fn reject<T>(key: Key, value: impl Display, reason: &str) -> Result<T, ConfigError> {
-    let variable = key.env();
-    Err(ConfigError::Invalid(format!("{key} is {value}, but {reason} (--{key} or {variable})")))
+    Err(ConfigError::Invalid(format!("{key} is {value}, but {reason}{}", where_set(key))))
+}
+
+/// Returns the end of an error message, which names the setting's flag and variable.
+pub(super) fn where_set(key: Key) -> String {
+    format!(" (--{key} or {})", key.env())
 }
 
 fn check_data_dir(config: &Config) -> Result<(), ConfigError> {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prost::Message;
+use quorate_config::parse_tunable;
 use quorate_placement::admin;
 use quorate_placement::keyspaces::{apply_default_retention, swap};
 use quorate_placement::{
@@ -16,10 +17,12 @@ use quorate_proto::raft::v1::{
     AuditRequest, OrderRequest, OrderResponse, ReshapeStage, SwapKeyspaces,
 };
 use quorate_proto::v1::{
-    ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, ShapeReport,
+    ClusterMap, Failure, MapMove, MapResharding, MoveStage, MoveStatus, Reason, SetSettingRequest,
+    ShapeReport,
 };
 use quorate_proto::version::{
-    DELETE_IN_PARTS_LEVEL, KEYSPACE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SHAPE_LEVEL, TXN_LEVEL,
+    DELETE_IN_PARTS_LEVEL, KEYSPACE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SETTINGS_LEVEL, SHAPE_LEVEL,
+    TXN_LEVEL,
 };
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
@@ -58,7 +61,8 @@ pub(crate) async fn handle(
     }
     if let Some(name) = order.keyspace() {
         report.map_epoch = keyspaces::await_change(ctx, context, name, report.map_epoch).await?;
-    } else if matches!(order, Order::AcceptTime(_) | Order::RecoverShards(_)) {
+    } else if matches!(order, Order::AcceptTime(_) | Order::RecoverShards(_) | Order::SetSetting(_))
+    {
         reports::await_epoch(ctx, context, ctx.node_ctx.map()?.proto(), report.map_epoch).await;
     }
     Ok(report)
@@ -113,6 +117,7 @@ fn response_lost(request: &OrderRequest) -> Failure {
 fn newer_feature(order: &Order) -> Option<(&'static str, u32)> {
     match order {
         Order::RecoverShards(_) => Some(("shard recoveries", RECOVERY_LEVEL)),
+        Order::SetSetting(_) => Some(("stored settings", SETTINGS_LEVEL)),
         Order::Resize(_) => Some(("resizes", NAME_LEVEL)),
         Order::AddNode(it) if !it.name.is_empty() => Some(("node names", NAME_LEVEL)),
         Order::CreateKeyspace(it) if it.settings.iter().any(|it| it.delete_in_parts) => {
@@ -239,6 +244,8 @@ pub(crate) async fn execute(
             ..ShapeReport::default()
         });
     }
+    // The request may have changed the limits.
+    reports::apply_settings(ctx, &map, &mut reports);
     let is_dry_run = order.is_read_only() && !matches!(order, Order::ListMoves(_));
     let plan = if is_dry_run { forecast } else { compute_schedule };
     // Planning thousands of moves is slow, and this thread may also handle heartbeats.
@@ -265,7 +272,10 @@ fn apply(
     order: &Order,
 ) -> Result<(String, bool), Failure> {
     let (old_bytes, last_event) = (map.encoded_len(), map.last_event());
-    let sentence = admin::execute(map, reports, order)?;
+    let sentence = match order {
+        Order::SetSetting(it) => admin::execute(map, reports, &validated(it)?)?,
+        _ => admin::execute(map, reports, order)?,
+    };
     // Every change is recorded as an event.
     let changed = map.last_event() != last_event;
     if matches!(order, Order::CreateKeyspace(_) | Order::AlterKeyspace(_)) {
@@ -273,6 +283,16 @@ fn apply(
         keyspaces::check_map_size(map, old_bytes)?;
     }
     Ok((sentence, changed))
+}
+
+/// Returns the request with its value in canonical form, if a node would accept that value.
+fn validated(request: &SetSettingRequest) -> Result<Order, Failure> {
+    match parse_tunable(&request.name, request.value.as_deref()) {
+        Ok(value) => Ok(Order::SetSetting(SetSettingRequest { value, ..request.clone() })),
+        Err((field, message)) => {
+            Err(Failure { field: field.to_owned(), ..Failure::of(Reason::BadRequest, message) })
+        }
+    }
 }
 
 /// Checks that all nodes support admin requests.

@@ -94,7 +94,7 @@ impl Repair {
     /// replaces the replica instead.
     fn may_copy(&self) -> bool {
         let node_ctx = &self.ctx.node_ctx;
-        !node_ctx.config.repair_after.is_zero()
+        !node_ctx.tunables().repair_after.is_zero()
             && node_ctx.map.get().is_some_and(|map| map.cluster_version() >= REPAIR_LEVEL)
     }
 

@@ -103,8 +103,8 @@ pub(crate) fn free_bytes(node_ctx: &NodeContext) -> u64 {
 /// Records which nodes are disconnected. Every node does this, so that a new meta leader need not
 /// restart the repair timer. Returns whether a node has returned after `--repair-after`.
 pub(crate) fn track_disconnects(ctx: &ControllerContext, map: &ClusterMap) -> bool {
-    let (disconnected_since, after) =
-        (&mut ctx.observed.lock().disconnected_since, ctx.node_ctx.config.repair_after);
+    let after = ctx.node_ctx.config.tunables(Some(map)).repair_after;
+    let disconnected_since = &mut ctx.observed.lock().disconnected_since;
     let mut is_back = false;
     for MapNode { id, .. } in &map.nodes {
         if *id == ctx.node_id() || ctx.transport.peer(NodeId(*id)).is_some_and(|it| it.connected) {
@@ -121,7 +121,16 @@ pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeRe
     let asked = map.nodes.iter().filter(|node| may_respond(ctx, node.id));
     let asked = asked.map(|node| fetch(ctx, node, map.epoch));
     let responses: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
-    let (after, mut observed) = (ctx.node_ctx.config.repair_after, ctx.observed.lock());
+    let mut reports = NodeReports { by_node: responses, ..NodeReports::default() };
+    apply_settings(ctx, map, &mut reports);
+    ctx.observed.lock().observer.measure(uptime(), map, &mut reports);
+    reports
+}
+
+/// Sets the parts of the reports that follow from the settings in effect with this map.
+pub(crate) fn apply_settings(ctx: &ControllerContext, map: &ClusterMap, reports: &mut NodeReports) {
+    let tunables = ctx.node_ctx.config.tunables(Some(map));
+    let (after, observed) = (tunables.repair_after, ctx.observed.lock());
     let repairs = !after.is_zero();
     let overdue =
         observed.disconnected_since.iter().filter(|(_, since)| repairs && since.elapsed() >= after);
@@ -129,24 +138,16 @@ pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeRe
     let (lost, deferred): (BTreeSet<u64>, _) =
         overdue.map(|(id, _)| *id).partition(|id| members.allows_repair(NodeId(*id), after));
     let is_alive = |id| members.state(NodeId(id)) == Some(MemberState::Alive);
-    let config = &ctx.node_ctx.config;
     let merge_delay = std::env::var(MERGE_DELAY_VARIABLE).ok().and_then(|it| it.parse().ok());
-    let limits = ShardLimits {
-        split_bytes: config.shard_split_bytes.0 as u64,
-        split_load: config.shard_split_load.into(),
-        merge_bytes: config.shard_merge_bytes.0 as u64,
+    reports.lost = lost;
+    reports.repair_deferred = deferred.into_iter().map(|id| (id, is_alive(id))).collect();
+    reports.repair_enabled = repairs;
+    reports.limits = ShardLimits {
+        split_bytes: tunables.shard_split_bytes.0 as u64,
+        split_load: tunables.shard_split_load.into(),
+        merge_bytes: tunables.shard_merge_bytes.0 as u64,
         merge_delay: merge_delay.map(Duration::from_millis),
     };
-    let mut reports = NodeReports {
-        by_node: responses,
-        lost,
-        repair_deferred: deferred.into_iter().map(|id| (id, is_alive(id))).collect(),
-        repair_enabled: repairs,
-        limits,
-        ..NodeReports::default()
-    };
-    observed.observer.measure(uptime(), map, &mut reports);
-    reports
 }
 
 /// Returns whether a node is worth waiting for. One that has just returned may still be down in

@@ -152,7 +152,7 @@ impl ChildBuilder {
         }
         let min_index = Index(children().map(|it| it.min_revision).max().unwrap_or(0));
         let recovery = map.shard(resharding.parents[0]).and_then(|parent| parent.recovery);
-        let limit = self.node_ctx.config.shard_split_bytes.0 as u64;
+        let limit = self.node_ctx.tunables().shard_split_bytes.0 as u64;
         let is_split = resharding.children.len() > parents.len();
         let bytes = parents[0].reader.status().counts.bytes;
         let urgency = Urgency {
@@ -246,7 +246,7 @@ impl ChildBuilder {
 
     fn step(&mut self, job: Job<'_>, round: Round) -> Result<(), ApplyError> {
         let Job { resharding, parents, missing, start, urgency } = job;
-        let (id, config) = (resharding.id(), &self.node_ctx.config);
+        let (id, rates) = (resharding.id(), self.node_ctx.tunables());
         let size: u64 = parents.iter().map(|it| it.reader.status().counts.total_bytes()).sum();
         let mut entry = match self.copies.entry(id) {
             Entry::Occupied(entry) => entry,
@@ -255,7 +255,7 @@ impl ChildBuilder {
                 let readers = parents.iter().map(|parent| parent.reader.clone()).collect();
                 let copy = ReshardCopy::start(&self.database, readers, missing, row_destination)?;
                 let allowance =
-                    TokenBucket::empty(config.move_rate.0 as f64, f64::INFINITY, Instant::now());
+                    TokenBucket::empty(rates.move_rate.0 as f64, f64::INFINITY, Instant::now());
                 entry.insert_entry(ChildCopy { copy, initial_size: size, allowance })
             }
         };
@@ -267,13 +267,14 @@ impl ChildBuilder {
         // Copy rows written since the start at the full rate, or the copy might never catch up.
         let has_time = copy.bytes() < *initial_size && copy.outdated() < OUTDATED_MAX;
         let rate = match self.load_monitor.load(self.node_ctx.engine.shards()).pace() {
-            CopyPace::Spare if has_time => config.move_rate_spare,
-            CopyPace::Busy if has_time => config.move_rate_busy,
-            _ => config.move_rate,
+            CopyPace::Spare if has_time => rates.move_rate_spare,
+            CopyPace::Busy if has_time => rates.move_rate_busy,
+            _ => rates.move_rate,
         };
-        allowance.set_rate(rate.0.min(config.move_rate.0) as f64 * round.share(urgency.speedup));
+        allowance.set_rate(rate.0.min(rates.move_rate.0) as f64 * round.share(urgency.speedup));
         // Growth is exempt, or a shard that grows faster than the limit would never be split.
-        let allowed = allowance.balance(now + SLICE) as u64 + size.saturating_sub(*initial_size);
+        let growth = size.saturating_sub(*initial_size);
+        let allowed = (allowance.balance(now + SLICE) as u64).saturating_add(growth);
         let mut bytes = copy.bytes();
         if bytes >= allowed && seals.is_empty() {
             return Ok(());

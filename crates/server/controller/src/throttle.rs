@@ -56,8 +56,12 @@ impl CopyRateLimiter {
     /// Creates a limiter with the rates of the three paces, which must be non-zero.
     #[must_use]
     pub fn new(full: usize, spare: usize, busy: usize) -> Self {
-        let bucket = |rate| TokenBucket::full(rate, rate * BURST.as_secs_f64(), Instant::now());
-        Self { buckets: Mutex::new([full, spare, busy].map(|rate| bucket(rate as f64))) }
+        Self { buckets: Mutex::new([full, spare, busy].map(bucket)) }
+    }
+
+    /// Changes the rates, also for the copies in progress.
+    pub fn set_rates(&self, full: usize, spare: usize, busy: usize) {
+        *self.buckets.lock() = [full, spare, busy].map(bucket);
     }
 
     /// Charges `bytes` and returns how long to wait before copying more.
@@ -73,6 +77,10 @@ impl CopyRateLimiter {
             CopyPace::Busy => charge(full).max(charge(spare)).max(charge(busy)),
         }
     }
+}
+
+fn bucket(rate: usize) -> TokenBucket {
+    TokenBucket::full(rate as f64, rate as f64 * BURST.as_secs_f64(), Instant::now())
 }
 
 /// Counts the reads and commands of this node's shards. The total does not fall when a replica
@@ -267,6 +275,14 @@ mod tests {
             1,
             "never faster"
         );
+    }
+
+    #[test]
+    fn new_rates_apply_to_the_next_chunk() {
+        let pace = CopyRateLimiter::new(100, 100, 100);
+        pace.set_rates(1_000, 1_000, 1_000);
+        let later = Instant::now() + Duration::from_secs(60);
+        assert_eq!(pace.delay_after(600, Busy, later).as_millis(), 500);
     }
 
     #[test]

@@ -6,3 +6,4 @@ pub(crate) mod disk_probe;
 pub(crate) mod gauges;
 pub(crate) mod reach;
 pub(crate) mod readiness;
+pub(crate) mod tunables;

@@ -13,7 +13,7 @@ use quorate_admission::{
     WAIT_MIN, WriteRoom,
 };
 use quorate_auth::Authorizer;
-use quorate_config::Config;
+use quorate_config::{Config, Tunables};
 use quorate_multiraft::MapCell;
 use quorate_multiraft::clock::Clock;
 use quorate_multiraft::clock::offsets::ClockOffsets;
@@ -151,6 +151,12 @@ impl NodeContext {
         let version = self.map.get()?.cluster_version();
         let could_rise = (HOLDABLE_LEVEL..feature_level()).contains(&version);
         (self.config.hold_cluster_version && could_rise).then_some(version)
+    }
+
+    /// Returns the current values of the settings that the cluster map can override.
+    #[must_use]
+    pub fn tunables(&self) -> Tunables {
+        self.config.tunables(self.map.get().as_ref().map(|map| map.proto()))
     }
 
     /// Describes the journals of CRDT shards.

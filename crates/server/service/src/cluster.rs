@@ -118,6 +118,12 @@ impl ClusterService {
             if !omit_replicas {
                 status.journals = node_ctx.journal_statuses();
             }
+            let settings = node_ctx.tunables().settings.into_iter().map(|it| wire::SettingStatus {
+                name: it.key.name().to_owned(),
+                value: it.value,
+                source: it.source.to_string(),
+            });
+            status.settings = settings.collect();
             status.sharding_problems.clone_from(&node_ctx.sharding_problems.lock());
             status.held_cluster_version = node_ctx.held_cluster_version().unwrap_or(0);
             let clocks = node_ctx.clocks.recent_ms(node_ctx.clock.moment());

@@ -150,7 +150,7 @@ pub(super) fn merge(
     if reports.limits.split_bytes > 0 && bytes > reports.limits.split_bytes {
         return refused(format!(
             "together they have {bytes} bytes, and a shard of more than {} is split again \
-             (--shard-split-bytes)",
+             (`kvctl cluster set shard-split-bytes`)",
             reports.limits.split_bytes
         ));
     }
@@ -217,9 +217,13 @@ pub(super) fn cancel_resharding(
     let second = op.children.get(1).or(op.parents.get(1)).and_then(|id| map.shard(*id));
     let again = match second.map(MapShard::boundary).unwrap_or_default() {
         BoundaryOrigin::Unspecified => "",
-        _ if op.parents.len() > 1 => "; it restarts while the shards fit --shard-merge-bytes",
-        BoundaryOrigin::Load => "; it restarts while the shard is too busy (--shard-split-load)",
-        _ => "; it restarts while the shard exceeds --shard-split-bytes",
+        _ if op.parents.len() > 1 => {
+            "; it restarts while the shards are small (`kvctl cluster set shard-merge-bytes`)"
+        }
+        BoundaryOrigin::Load => {
+            "; it restarts while the shard is too busy (`kvctl cluster set shard-split-load`)"
+        }
+        _ => "; it restarts while the shard is too large (`kvctl cluster set shard-split-bytes`)",
     };
     end(map, op.id(), "it is cancelled");
     Ok(format!("the {} of {} is cancelled{again}", kind(op), group_names(&op.parents)))

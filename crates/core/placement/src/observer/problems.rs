@@ -84,7 +84,7 @@ impl Observer {
         };
         let [size, limit] = [reports.user_bytes(id, &shard.replicas), reports.limits.split_bytes]
             .map(|bytes| bytes as f64 / f64::from(1 << 20));
-        format!("shard {id} has {size:.1} MiB, above --shard-split-bytes ({limit:.1} MiB): {cause}")
+        format!("shard {id} has {size:.1} MiB, above shard-split-bytes ({limit:.1} MiB): {cause}")
     }
 
     fn describe_load(

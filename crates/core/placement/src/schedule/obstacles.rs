@@ -28,7 +28,10 @@ impl ScheduleBuilder<'_> {
         all.extend(self.stalled_moves(steps));
         let mut reported = self.reports.by_node.values().flat_map(|report| &report.replicas);
         if !self.reports.repair_enabled && reported.any(|reported| reported.damaged) {
-            all.push("damaged replicas are not rebuilt while --repair-after is 0ms".to_owned());
+            let advice = "change it with `kvctl cluster set repair-after`";
+            all.push(format!(
+                "damaged replicas are not rebuilt while repair-after is 0ms; {advice}"
+            ));
         }
         all.extend(self.without_intact_replica());
         all.extend(self.map.reshardings.iter().filter_map(|one| {
@@ -97,7 +100,7 @@ impl ScheduleBuilder<'_> {
         match self.reports.repair_deferred.get(&id) {
             None => absent,
             Some(false) => {
-                format!("{absent}; its repair waits until no node has seen it for --repair-after")
+                format!("{absent}; its repair waits until no node has seen it for repair-after")
             }
             Some(true) => format!(
                 "the repair of n{id} waits: other nodes reach it, but the meta leader cannot; see \

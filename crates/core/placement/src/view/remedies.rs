@@ -169,7 +169,8 @@ impl Cause {
             Self::OversizedShard => (
                 Warning,
                 "`kvctl moves` shows what blocks a split. If no boundary divides the keys, use \
-                 more hash tags, delete keys, or raise `--shard-split-bytes`.",
+                 more hash tags, delete keys, or raise the limit with `kvctl cluster set \
+                 shard-split-bytes`.",
             ),
             Self::UnevenLoad => (
                 Notice,
@@ -184,7 +185,8 @@ impl Cause {
             Self::ShardLimit => (
                 Warning,
                 "At the limit, no shard splits and no keyspace can be created. Merge shards, \
-                 drop unused keyspaces, or raise `--shard-split-bytes`.",
+                 drop unused keyspaces, or allow larger shards with `kvctl cluster set \
+                 shard-split-bytes`.",
             ),
         };
         Problem { severity: severity.into(), description, remedy: remedy.to_owned() }

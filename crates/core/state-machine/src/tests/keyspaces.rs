@@ -334,6 +334,15 @@ fn revision_floors_need_level_6() {
 }
 
 #[test]
+fn stored_settings_need_cluster_version_8() {
+    let store: Edit = |map| {
+        map.policy.get_or_insert_default().settings = [("move-rate".into(), "1GiB".into())].into();
+    };
+    Meta::at_version(8).accepts(store);
+    Meta::at_version(7).rejects("has no settings", store);
+}
+
+#[test]
 fn an_accepted_time_needs_the_level_of_transactions() {
     let accept: Edit = |map| map.policy.get_or_insert_default().accepted_time_ms = 1;
     let mut meta = Meta::at_version(TXN_LEVEL);

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 
 use crate::cli::node::{NodeRef, node};
 use crate::cli::{WatchArgs, shard_id};
@@ -27,7 +27,7 @@ pub enum AdminCommand {
     Move(WithDryRun<MoveCommand>),
     /// Preview, run, enable or disable rebalancing
     Balance(WithDryRun<BalanceCommand>),
-    /// Change the number of nodes, the replication factor or the zone constraints
+    /// Show or change cluster-wide settings, or change the number of nodes
     Cluster(WithDryRun<ClusterCommand>),
     /// List recent joins, moves, repairs and removals
     Events {
@@ -215,6 +215,14 @@ pub enum ClusterCommand {
     /// Change a cluster-wide setting
     #[command(subcommand)]
     Set(Setting),
+    /// Remove a stored setting, so that each node uses its own value again
+    Unset {
+        /// The setting
+        #[arg(value_enum)]
+        setting: Tunable,
+    },
+    /// Show the repair delay, move rates and shard limits in effect, and their sources
+    Settings,
     /// Decommission all but the first nodes by name, or let removed names return
     Resize {
         /// Number of nodes
@@ -242,6 +250,52 @@ pub enum Setting {
     ReplicaZones(Zones),
     /// Set the zones that hold leaders
     LeaderZones(Zones),
+    /// Set the time after which an unreachable node's replicas are rebuilt elsewhere
+    RepairAfter {
+        /// Such as 30m; 0 = no repairs
+        duration: String,
+    },
+    /// Set the rate at which a node receives new replicas
+    MoveRate(Rate),
+    /// Set the rate of moves, splits and merges on a node that serves clients
+    MoveRateBusy(Rate),
+    /// Set the rate that replaces move-rate-busy while a node has CPU time to spare
+    MoveRateSpare(Rate),
+    /// Set the size above which a shard is split
+    ShardSplitBytes(SizeLimit),
+    /// Set the load above which a shard is split
+    ShardSplitLoad {
+        /// Reads and writes per second; 0 = never split for load
+        requests: String,
+    },
+    /// Set the total size up to which idle neighbours are merged
+    ShardMergeBytes(SizeLimit),
+}
+
+/// The value of a move rate. The cluster parses it, like all values of node settings.
+#[derive(Debug, Args)]
+pub struct Rate {
+    /// Bytes per second, such as 64MiB; at least 1MiB
+    pub size: String,
+}
+
+/// The value of a limit on the size of shards.
+#[derive(Debug, Args)]
+pub struct SizeLimit {
+    /// Such as 256MiB; 0 = never
+    pub size: String,
+}
+
+/// A node setting that the cluster can store.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Tunable {
+    RepairAfter,
+    MoveRate,
+    MoveRateBusy,
+    MoveRateSpare,
+    ShardSplitBytes,
+    ShardSplitLoad,
+    ShardMergeBytes,
 }
 
 /// A zone constraint.

@@ -98,6 +98,12 @@ function oneNode(entry) {
         Shards: h("a", { href: href("shards", { node: node.id }) },
           `${plural(entry.replicas, "replica")}, ${count(entry.leaders)} leading`),
       })),
+    status?.settings.length ? card("Settings", muted("Change them with kvctl cluster set"),
+      table(status.settings, (setting) => setting.name, {
+        Setting: (setting) => setting.name,
+        Value: (setting) => setting.value,
+        Source: (setting) => h("span.wrap", {}, setting.source),
+      })) : undefined,
     status && card("Links", null, table(status.peers, (peer) => peer.node_id, {
       To: (peer) => nodeLink(peer.node_id),
       "Round trip": (peer) => badge(link(peer).tone, link(peer).text),

@@ -15,7 +15,7 @@ use quorate_watch::WatchLimits;
 use tokio::sync::mpsc;
 
 use super::{Node, RunningNode};
-use crate::background::{caught_up, disk, disk_probe, gauges, reach, readiness};
+use crate::background::{caught_up, disk, disk_probe, gauges, reach, readiness, tunables};
 use crate::bootstrap::locate;
 use crate::peers::{EngineInbound, GossipDriver};
 use crate::{limits, replicas};
@@ -61,7 +61,7 @@ impl Node {
         &self,
         RunningNode { node_ctx, transport, records, database, .. }: &RunningNode,
         formed: ClusterIdentity,
-        EngineInbound { peers, map_source, .. }: &EngineInbound,
+        EngineInbound { peers, map_source, copy_limiter, .. }: &EngineInbound,
         gossip_inbox: GossipInbox,
     ) {
         let reconciler = replicas::reconciler(node_ctx, database, records.clone(), &formed);
@@ -104,6 +104,7 @@ impl Node {
             node_ctx.map.clone(),
             self.files.clone(),
         ));
+        self.run_until_stopped(tunables::run(node_ctx.clone(), copy_limiter.clone()));
         let evictions = self.metrics.gossip.leader_evictions.clone();
         tokio::spawn(leadership::run(node_ctx.clone(), peers.clone(), evictions));
     }

@@ -68,8 +68,8 @@ impl GossipDriver {
         let mut detector =
             Detector::new(node_ctx.node.0, incarnation as u64, boots, rand::random());
         self.apply_map(&mut detector);
-        let probe_interval = probe_interval(node_ctx.config.repair_after);
-        let mut ticks = interval(probe_interval / TICKS_PER_PROBE as u32);
+        let period = || probe_interval(node_ctx.tunables().repair_after) / TICKS_PER_PROBE as u32;
+        let mut ticks = interval(period());
         let (mut measurements, mut cpu) = (interval(USAGE_INTERVAL), CpuMeter::default());
         let (mut published, mut has_left, mut pings) = (0, false, Pings::new());
         let mut published_at = Instant::now();
@@ -83,14 +83,19 @@ impl GossipDriver {
                     self.record_round_trip(&mut pings, from, &message);
                     detector.receive(from.0, message);
                 }
-                Ok(()) = maps.changed() => self.apply_map(&mut detector),
+                Ok(()) = maps.changed() => {
+                    self.apply_map(&mut detector);
+                    if ticks.period() != period() {
+                        ticks = interval(period());
+                    }
+                }
                 Ok(()) = connections.changed() => {
                     self.apply_connections(&mut detector);
                     let known = Faults::clone(&node_ctx.members.faults());
                     faults::publish(node_ctx, &self.metrics, &detector, known);
                 }
                 due = ticks.tick() => {
-                    if due.elapsed() >= probe_interval {
+                    if due.elapsed() >= ticks.period() * TICKS_PER_PROBE as u32 {
                         detector.degrade();
                     }
                     detector.set_disk_shortage(shortage.measure(node_ctx));

@@ -94,6 +94,7 @@ async fn assess(
 fn trimmed(mut status: GetStatusResponse, request: &GetOverviewRequest) -> GetStatusResponse {
     status.members.clear();
     status.peers.retain(|_| request.links);
+    status.settings.retain(|_| request.links);
     status.replicas.retain(|it| request.replicas_of.contains(&it.shard));
     status.journals.retain(|it| request.replicas_of.contains(&it.shard));
     status

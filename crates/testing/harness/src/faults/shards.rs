@@ -156,7 +156,7 @@ impl Nemesis<'_> {
         };
         match last? {
             // The merged shard would be split again.
-            Some(refusal) if refusal.contains("--shard-split-bytes") => Err(refusal),
+            Some(refusal) if refusal.contains("shard-split-bytes") => Err(refusal),
             refusal => Ok(refusal),
         }
     }

@@ -272,7 +272,7 @@ fn settings_and_placements_hold_under_load() {
     let mut cluster = start();
     cluster.controller.limits.split_load = 0;
     assert_eq!(cluster.run(HOUR).splits, 0);
-    assert!(cluster.controller.problems[0].ends_with("--shard-split-load is 0"));
+    assert!(cluster.controller.problems[0].ends_with("(`kvctl cluster set shard-split-load`)"));
 
     let mut cluster = start();
     let off = SetBalanceRequest { order: BalanceOrder::Off.into(), ..Default::default() };
