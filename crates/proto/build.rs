@@ -37,7 +37,8 @@ const ETCD_FILES: [&str; 8] = [
 const NODE_FILES: &str = "quorate/raft/v1";
 
 /// The request types of methods that were added to a released service.
-const ADDED_METHODS: [&str; 8] = [
+const ADDED_METHODS: [&str; 9] = [
+    "MaintainNodeRequest",
     "SetSettingRequest",
     "ExpireRequest",
     "RecoverShardsRequest",

@@ -6,6 +6,7 @@ groups:
       - alert: QuorateNodeDown
         expr: >-
           up{job="quorate"} == 0
+          unless on (job, instance) instance:quorate_in_maintenance:info
         for: 1m
         labels:
           severity: critical
@@ -17,7 +18,9 @@ groups:
             it are one failure closer to losing quorum.
           runbook: "docs/monitoring.md#quoratenodedown"
       - alert: QuorateNodeNotReady
-        expr: quorate_ready == 0
+        expr: >-
+          quorate_ready == 0
+          unless on (job, instance) instance:quorate_in_maintenance:info
         for: 5m
         labels:
           severity: warning
@@ -29,7 +32,9 @@ groups:
             starting or draining, or its storage failed to open.
           runbook: "docs/monitoring.md#quoratenodenotready"
       - alert: QuorateStalled
-        expr: quorate_live == 0
+        expr: >-
+          quorate_live == 0
+          unless on (job, instance) instance:quorate_in_maintenance:info
         for: 30s
         labels:
           severity: critical
@@ -41,7 +46,9 @@ groups:
             write makes no progress for five seconds.
           runbook: "docs/monitoring.md#quoratestalled"
       - alert: QuorateShardWithoutLeader
-        expr: quorate_groups_without_leader > 0
+        expr: >-
+          quorate_groups_without_leader > 0
+          unless on (job, instance) instance:quorate_in_maintenance:info
         for: 1m
         labels:
           severity: critical
@@ -53,7 +60,10 @@ groups:
             partitioned, they cannot serve writes or linearizable reads.
           runbook: "docs/monitoring.md#quorateshardwithoutleader"
       - alert: QuoratePeerUnreachable
-        expr: quorate_peer_connected == 0
+        expr: >-
+          quorate_peer_connected == 0
+          unless on (job, peer) quorate_node_maintenance == 1
+          unless on (job, instance) instance:quorate_in_maintenance:info
         for: 2m
         labels:
           severity: warning

@@ -20,3 +20,9 @@ groups:
             sum by (job, instance, le) (rate(quorate_fsync_seconds_bucket[5m])))
       - record: instance_reason:quorate_shed:rate5m
         expr: sum by (job, instance, reason) (rate(quorate_shed_total[5m]))
+      # The nodes in maintenance. One that is stopped reports nothing, so this takes the id that it
+      # last had, and the state from the others.
+      - record: instance:quorate_in_maintenance:info
+        expr: >-
+          max by (job, instance, peer) (last_over_time(quorate_node_identity[7d]))
+          and on (job, peer) quorate_node_maintenance == 1

@@ -12,6 +12,13 @@ tests:
         values: '0+0x60'
       - series: 'up{job="quorate", instance="good"}'
         values: '1+0x60'
+      # This node is stopped for a maintenance, which ends after 20 minutes.
+      - series: 'up{job="quorate", instance="maintained"}'
+        values: '1 0+0x59'
+      - series: 'quorate_node_identity{job="quorate", instance="maintained", peer="4"}'
+        values: '1 stale'
+      - series: 'quorate_node_maintenance{job="quorate", instance="good", peer="4"}'
+        values: '1+0x20 0+0x39'
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 30s
@@ -20,6 +27,15 @@ tests:
         exp_samples:
           - labels: >-
               ALERTS{alertname="QuorateNodeDown", alertstate="firing", instance="bad",
+              job="quorate", severity="critical"}
+            value: 1
+      - expr: ALERTS{alertstate="firing", instance="maintained"}
+        eval_time: 20m
+      - expr: ALERTS{alertstate="firing", instance="maintained"}
+        eval_time: 24m
+        exp_samples:
+          - labels: >-
+              ALERTS{alertname="QuorateNodeDown", alertstate="firing", instance="maintained",
               job="quorate", severity="critical"}
             value: 1
   - name: QuorateNodeNotReady
@@ -79,6 +95,10 @@ tests:
       - series: 'quorate_peer_connected{job="quorate", instance="bad", peer="3"}'
         values: '0+0x60'
       - series: 'quorate_peer_connected{job="quorate", instance="good", peer="3"}'
+        values: '1+0x60'
+      - series: 'quorate_peer_connected{job="quorate", instance="good", peer="4"}'
+        values: '0+0x60'
+      - series: 'quorate_node_maintenance{job="quorate", instance="good", peer="4"}'
         values: '1+0x60'
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}

@@ -386,6 +386,7 @@ ORDERS = {
     "Cluster.Resize": ({"nodes": 9}, "of 9 nodes"),
     "Cluster.RecoverShards": ({}, "no shard needs"),
     "Cluster.SetZones": ({}, "any zone"),
+    "Cluster.MaintainNode": ({"node_id": 1, "end": True}, "is not in maintenance"),
     "Cluster.SetSetting": ({"name": "move-rate", "value": "1024MiB"}, "is 1GiB"),
     "Cluster.SetBalance": ({"order": 2}, "is off"),
     "Cluster.CancelMove": ({"shard": 1}, "has no move"),

@@ -12,6 +12,7 @@ mod gossip;
 mod labs;
 pub mod leader_eviction;
 mod leader_transfer;
+mod maintenance;
 mod many_nodes;
 pub(crate) mod membership;
 mod placement;

@@ -23,8 +23,8 @@ use crate::pool::RECONNECTS_MAX;
 use crate::stub;
 
 impl Client {
-    /// Sends an administrative request, such as removing a node, splitting a shard or listing
-    /// replica moves.
+    /// Sends an administrative request, such as removing or maintaining a node, storing a setting,
+    /// splitting a shard or listing replica moves.
     ///
     /// A change returns once it is committed to the cluster map. Replicas move afterwards.
     ///
@@ -212,6 +212,7 @@ async fn call_method(
         AdminRequest::Resize(it) => call!(resize, it),
         AdminRequest::RecoverShards(it) => call!(recover_shards, it),
         AdminRequest::SetSetting(it) => call!(set_setting, it),
+        AdminRequest::MaintainNode(it) => call!(maintain_node, it),
         AdminRequest::VerifyShard(it) => call!(verify_shard, it),
         AdminRequest::ListMoves(it) => call!(list_moves, it),
         AdminRequest::CreateKeyspace(it) => call!(KeyspacesClient::new, create_keyspace, it),

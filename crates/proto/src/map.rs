@@ -21,6 +21,12 @@ impl ClusterMap {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Returns whether the node with this id is in maintenance.
+    #[must_use]
+    pub fn is_in_maintenance(&self, id: u64) -> bool {
+        self.node(id).is_some_and(MapNode::is_in_maintenance)
+    }
+
     /// Returns the shards of all keyspaces, without standby shards.
     pub fn all_shards(&self) -> impl Iterator<Item = &MapShard> + Clone {
         self.shards.iter().chain(&self.keyspace_shards)
@@ -184,6 +190,12 @@ impl MapNode {
     #[must_use]
     pub fn is_member(&self) -> bool {
         self.state == MapNodeState::Unspecified as i32
+    }
+
+    /// Returns whether the node is in maintenance, and so may be stopped at any time.
+    #[must_use]
+    pub fn is_in_maintenance(&self) -> bool {
+        self.maintenance_until_ms != 0
     }
 }
 

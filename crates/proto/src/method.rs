@@ -193,6 +193,7 @@ macro_rules! methods {
                 Resize: resize(ResizeRequest) -> ResizeResponse;
                 RecoverShards: recover_shards(RecoverShardsRequest) -> RecoverShardsResponse;
                 SetSetting: set_setting(SetSettingRequest) -> SetSettingResponse;
+                MaintainNode: maintain_node(MaintainNodeRequest) -> MaintainNodeResponse;
             }
             admin (Cluster, Idempotent, Admin, Right(Cluster)) {
                 VerifyShard: verify_shard(VerifyShardRequest) -> VerifyShardResponse;

@@ -24,6 +24,7 @@ impl Order {
             Order::Resize(request) => request.dry_run,
             Order::RecoverShards(request) => request.dry_run,
             Order::SetSetting(request) => request.dry_run,
+            Order::MaintainNode(request) => request.dry_run,
             Order::AcceptTime(_) => false,
             Order::ListMoves(_) | Order::VerifyShard(_) => true,
         }

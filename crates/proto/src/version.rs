@@ -128,6 +128,9 @@ pub const BOUNDARY_LEVEL: u32 = 8;
 /// The cluster version from which the map stores settings that override those of the nodes.
 pub const SETTINGS_LEVEL: u32 = 8;
 
+/// The cluster version from which the map has the nodes' maintenance times.
+pub const MAINTENANCE_LEVEL: u32 = 8;
+
 /// The cluster version from which a write treats a key that is past its deadline as expired.
 pub const OVERDUE_LEVEL: u32 = 8;
 

@@ -74,7 +74,7 @@ interface Overview {
 interface NodeOverview {
   node: {
     id: U64; name: string; state: string; client_address: string; peer_address: string;
-    labels: Record<string, string | undefined>;
+    labels: Record<string, string | undefined>; maintenance_until_ms: U64;
   };
   status?: NodeStatus; member?: { load: number };
   problem: string; silent_for?: Duration; replicas: number; leaders: number;

@@ -63,5 +63,6 @@ async fn an_older_cluster_stores_nothing() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
     cluster.start_node_with(1, &["--feature-level", "7"]);
     cluster.wait_ready().await;
-    says(&cluster, "cluster set repair-after 1h", 2, "require cluster version 8");
+    says(&cluster, "cluster set repair-after 1h", 5, "require cluster version 8");
+    says(&cluster, "node maintain 1 --for 1h", 5, "require cluster version 8");
 }

@@ -188,7 +188,7 @@ pub fn of(method: Method, input: &Input) -> Vec<Probe> {
             | ListTransactions | AcceptTime | ListMirrors | ListMoves | AddNode | Decommission
             | RemoveNode | ReplaceNode | LabelNode | SetReplicas | SetZones | SetBalance
             | SplitShard | MergeShards | CancelMove | Resize | RecoverShards
-            | SetSetting | EtcdAuthenticate => Other ();
+            | SetSetting | MaintainNode | EtcdAuthenticate => Other ();
 
         EtcdRange | EtcdRangeStream => Reads range;
         EtcdPut => Adds etcd_put;

@@ -106,6 +106,8 @@ const CONSTANT: &[(&str, &str)] = &[
     ("quorate_groups_at_zone_risk", "there are no zones here; the suite `placement` checks it"),
     ("quorate_cluster_version_held", "nothing is upgraded here; `upgrade::hold` checks it"),
     ("quorate_sharding_problems", "no shard is oversized here; another test in this file has one"),
+    ("quorate_node_identity", "it is constant; the suite `cluster::maintenance` checks it"),
+    ("quorate_node_maintenance", "the suite `cluster::maintenance` checks it"),
     ("quorate_gossip_members_down", "the suite `cluster::gossip` checks it"),
     ("quorate_gossip_members_unreachable", "the same"),
     ("quorate_gossip_suspicions", "the same"),
@@ -435,7 +437,7 @@ async fn every_registered_metric_moves() {
     seen.wait(&cluster, None).await;
     writers.iter().for_each(tokio::task::JoinHandle::abort);
     frozen::check("metrics", seen.shapes);
-    let listed: BTreeMap<_, _> = CONSTANT.into();
+    let listed: BTreeMap<_, _> = CONSTANT.iter().copied().collect();
     let unknown = listed.keys().find(|name| !seen.registered.contains(**name));
     assert_eq!(unknown, None, "the list of constant metrics names one that does not exist");
 }

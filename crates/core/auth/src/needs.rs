@@ -309,6 +309,10 @@ about! {
     RemoveNodeRequest | ReplaceNodeRequest => |it| {
         change!(it, "node {}{}", it.node_id, if it.even_so { ", forced" } else { "" })
     };
+    MaintainNodeRequest => |it| match it.duration {
+        Some(time) if !it.end => change!(it, "node {} for {} s", it.node_id, time.seconds),
+        _ => change!(it, "node {}, end", it.node_id),
+    };
     LabelNodeRequest => |it| {
         let labels = it.labels.iter().map(|(name, value)| format!("{name}={value}"));
         change!(it, "node {}, labels {}", it.node_id, list(&labels.collect::<Vec<_>>()))

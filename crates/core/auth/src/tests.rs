@@ -283,6 +283,9 @@ fn administrative_requests_are_described_in_plain_text() {
     let unset = SetSettingRequest { name: "move-rate".into(), ..Default::default() };
     check(&unset, "unset move-rate");
     check(&SetSettingRequest { value: Some("1GiB".into()), ..unset }, "set move-rate to 1GiB");
+    let duration = Duration::from_secs(90).try_into().ok();
+    check(&MaintainNodeRequest { node_id: 4, duration, ..Default::default() }, "node 4 for 90 s");
+    check(&MaintainNodeRequest { node_id: 4, end: true, ..Default::default() }, "node 4, end");
     let limits = Some(PrincipalLimits { requests_per_second: 5, ..Default::default() });
     let change = Some(Change::SetLimits(SetLimits { user: "ada".into(), limits }));
     check(

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_proto::limits::REPLICAS_MAX;
 use quorate_proto::order::Order;
 use quorate_proto::v1::{
-    BalanceOrder, ClusterMap, Failure, MapNode, MapNodeState, MapReplica, RemoveNodeRequest,
-    ReplaceNodeRequest,
+    BalanceOrder, ClusterMap, Failure, MaintainNodeRequest, MapNode, MapNodeState, MapReplica,
+    RemoveNodeRequest, ReplaceNodeRequest,
 };
 use quorate_util::units::format_unix_ms;
 
@@ -17,6 +17,7 @@ use crate::constraints::{Shortage, new_reliance_on_absent, new_shortage};
 use crate::failure::{bad_request, refused};
 use crate::journals::loss_warning;
 use crate::keyspaces;
+use crate::maintenance;
 use crate::moves::{cancel, mark_node_lost, rebalance};
 use crate::pools::is_dropping;
 use crate::recovery;
@@ -56,6 +57,7 @@ pub fn execute(
         Order::RemoveNode(it) => remove(map, reports, it.node_id, it.even_so),
         Order::ReplaceNode(it) => replace(map, reports, it.node_id, it.even_so),
         Order::LabelNode(it) => label(map, reports, it.node_id, &it.labels),
+        Order::MaintainNode(it) => maintain(map, reports, it),
         Order::SetReplicas(it) => set_replicas(map, reports, it.replicas),
         Order::SetZones(it) => set_zones(map, reports, it.of_leaders, &it.zones),
         Order::SetBalance(it) => set_balance(map, it.order()),
@@ -78,6 +80,7 @@ pub fn execute(
             order,
             Order::SetBalance(_)
                 | Order::SetSetting(_)
+                | Order::MaintainNode(_)
                 | Order::CancelMove(_)
                 | Order::AcceptTime(_)
         ) {
@@ -298,6 +301,7 @@ fn decommission(map: &mut ClusterMap, reports: &NodeReports, id: u64) -> AdminRe
         return refused(format!("n{id} has no data to move; run `kvctl node remove {id}`"));
     }
     node.set_state(MapNodeState::Leaving);
+    node.maintenance_until_ms = 0;
     cancel(map, |_, (_, to)| to == id);
     let groups = groups_on(map, id);
     if !groups.is_empty() {
@@ -365,6 +369,29 @@ fn replace(map: &mut ClusterMap, reports: &NodeReports, id: u64, even_so: bool) 
         "the data directory of n{id} is marked as lost; start the node with an empty one{}",
         loss_warning(map, reports, id)
     ))
+}
+
+fn maintain(
+    map: &mut ClusterMap,
+    reports: &NodeReports,
+    request: &MaintainNodeRequest,
+) -> AdminResult {
+    let id = request.node_id;
+    let node = node(map, id)?;
+    let Some(until_ms) = maintenance::end_time(request, reports.now_ms)? else {
+        return Ok(match std::mem::take(&mut node.maintenance_until_ms) {
+            0 => format!("n{id} is not in maintenance"),
+            _ => format!("the maintenance of n{id} has ended"),
+        });
+    };
+    if !node.is_member() {
+        let state = if node.is_gone() { "has no data directory" } else { "is leaving" };
+        return refused(format!("n{id} {state}, so it has no replicas to keep"));
+    }
+    node.maintenance_until_ms = until_ms;
+    maintenance::check_may_stop(map, reports, id)?;
+    cancel(map, |_, (_, to)| to == id);
+    Ok(maintenance::describe(id, until_ms))
 }
 
 fn label(

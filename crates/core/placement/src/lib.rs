@@ -32,6 +32,7 @@ mod joining;
 mod journals;
 pub mod keyspaces;
 mod load;
+mod maintenance;
 mod matching;
 pub mod moves;
 mod observer;

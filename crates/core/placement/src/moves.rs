@@ -14,14 +14,17 @@ use quorate_proto::v1::{ClusterMap, MapMove, MapNodeState, MapReplica, MapReplic
 use self::limits::MoveLimits;
 pub use self::limits::{MOVES_PER_NODE, SMALL_MOVES_MAX};
 use crate::journals;
+use crate::maintenance;
 use crate::planner::{MoveReason, PlanStep, ReplicaChange};
 pub use crate::policy::rebalance;
 use crate::pools::Pools;
 use crate::reports::{NodeReports, group_names, groups_on};
 use crate::schedule::schedule_within;
 
-/// Starts the moves that can start, and ends completed decommissions and balancing rounds.
+/// Starts the moves that can start, and ends completed decommissions, balancing rounds and
+/// maintenance times.
 pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
+    maintenance::expire(map, reports.now_ms);
     cancel_misplaced(map);
     let mut limits = MoveLimits::new(map, reports);
     let schedule = schedule_within(map, reports, limits.moves_to_plan());
@@ -34,7 +37,8 @@ pub fn advance(map: &mut ClusterMap, reports: &NodeReports) {
     }
     end_decommissions(map, reports);
     let waits_for = |id| !reports.by_node.contains_key(&id) && !reports.lost.contains(&id);
-    let waits = map.nodes.iter().any(|node| !node.is_gone() && waits_for(node.id));
+    let waits =
+        map.nodes.iter().any(|it| it.is_in_maintenance() || !it.is_gone() && waits_for(it.id));
     if let Some(policy) = &mut map.policy
         && schedule.steps.is_empty()
         && map.moves.is_empty()
@@ -183,6 +187,7 @@ pub fn mark_node_lost(map: &mut ClusterMap, id: u64, state: MapNodeState) {
         node.peer_address.clear();
         node.client_address.clear();
         node.etcd_urls.clear();
+        node.maintenance_until_ms = 0;
     }
 }
 

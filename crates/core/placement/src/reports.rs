@@ -18,6 +18,10 @@ pub struct NodeReports {
     pub lost: BTreeSet<u64>,
     /// The nodes that would be lost but for gossip, and whether each is alive now.
     pub repair_deferred: BTreeMap<u64, bool>,
+    /// The nodes that gossip reports as down.
+    pub down: BTreeSet<u64>,
+    /// The time of the reports, in Unix milliseconds.
+    pub now_ms: u64,
     /// Whether damaged replicas are rebuilt.
     pub repair_enabled: bool,
     /// When shards are split and merged.

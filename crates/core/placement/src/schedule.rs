@@ -13,6 +13,7 @@ use quorate_proto::v1::{
 };
 
 pub use self::new_shards::place_new_shards;
+use crate::maintenance::is_endangered;
 use crate::planner::{
     BlockedReason, ClusterModel, Hotspot, Liveness, MoveReason, NodeModel, PlanStep, ReplicaChange,
     ShardModel, assess_load, plan_within,
@@ -46,6 +47,9 @@ pub(crate) fn schedule_within(
 ) -> Schedule {
     let builder = ScheduleBuilder::new(map, reports);
     let (mut steps, mut blocked) = builder.steps(moves_per_node);
+    if map.nodes.iter().any(MapNode::is_in_maintenance) {
+        add_urgent_repairs(map, reports, &mut steps, &mut blocked);
+    }
     steps.iter_mut().for_each(|step| builder.drop_unhealthy_first(step));
     steps.retain(|step| match builder.check(step) {
         Ok(()) => true,
@@ -57,6 +61,30 @@ pub(crate) fn schedule_within(
     steps.iter_mut().for_each(|step| builder.evict_reader_first(step));
     steps.sort_by_key(|step| (step.shard != 0, step.reason));
     Schedule { obstacles: builder.obstacles(&steps, &blocked), steps }
+}
+
+/// Adds the repairs that must not wait for the end of a maintenance, as they would be planned
+/// without it: those of groups that have another failure or lack a replica.
+fn add_urgent_repairs(
+    map: &ClusterMap,
+    reports: &NodeReports,
+    steps: &mut Vec<PlanStep>,
+    blocked: &mut Vec<(u64, BlockedReason)>,
+) {
+    let mut plain = map.clone();
+    plain.nodes.iter_mut().for_each(|node| node.maintenance_until_ms = 0);
+    let (mut repairs, _) = ScheduleBuilder::new(&plain, reports).steps(0);
+    let planned: BTreeSet<u64> = steps.iter().map(|step| step.shard).collect();
+    repairs.retain(|step| {
+        let is_urgent = match step.reason {
+            MoveReason::Lost => is_endangered(map, reports, step.shard),
+            reason => reason == MoveReason::UnderReplicated,
+        };
+        is_urgent && !step.reader && !planned.contains(&step.shard)
+    });
+    let repaired: BTreeSet<u64> = repairs.iter().map(|step| step.shard).collect();
+    blocked.retain(|(group, _)| !repaired.contains(group));
+    steps.extend(repairs);
 }
 
 /// Returns whether balancing would spread the load better, and the hotspots that it would leave.
@@ -80,6 +108,7 @@ fn node_model(node: &MapNode, reports: &NodeReports, zones: &[String]) -> NodeMo
     let report = reports.by_node.get(&node.id).filter(|_| !node.is_gone());
     let leaves = node.state() == MapNodeState::Leaving || !is_in(node, zones);
     let state = match report {
+        _ if node.is_in_maintenance() => Liveness::Unreachable,
         Some(_) if leaves => Liveness::Draining,
         Some(_) => Liveness::Live,
         None if leaves || node.state() == MapNodeState::Removed => Liveness::Lost,

@@ -70,6 +70,8 @@ pub struct NodeView {
     pub refused: bool,
     /// Whether the node is being decommissioned.
     pub is_leaving: bool,
+    /// When the node's maintenance ends, in Unix milliseconds, if it has one.
+    pub maintenance_until_ms: Option<u64>,
     /// How far the node's wall clock is ahead of the median, in milliseconds, if known.
     pub clock_ahead_ms: Option<i64>,
 }
@@ -173,6 +175,8 @@ impl ClusterView {
         for node in &mut nodes {
             let known = map.as_ref().zip(node.id).and_then(|(map, id)| map.node(id));
             node.is_leaving = known.is_some_and(|known| known.state() == MapNodeState::Leaving);
+            node.maintenance_until_ms =
+                known.map(|it| it.maintenance_until_ms).filter(|ms| *ms != 0);
         }
         let replicas = replicas(&nodes);
         let mut ids: BTreeSet<u64> = replicas.keys().copied().collect();
@@ -295,6 +299,7 @@ fn nodes(responses: Vec<NodeResponse>, connected: &BTreeSet<u64>) -> Vec<NodeVie
                 reachable_via_peers,
                 refused,
                 is_leaving: false,
+                maintenance_until_ms: None,
                 clock_ahead_ms,
             }
         })

@@ -14,8 +14,8 @@ use quorate_proto::{
     map::voters,
     v1::{ClusterMap, MapMove, MapNode, MapNodeState, MapReplica, MapShard},
     version::{
-        BOUNDARY_LEVEL, DELETE_IN_PARTS_LEVEL, KEPT_COPY_LEVEL, MARK_LEVEL, NAME_LEVEL,
-        RECOVERY_LEVEL, SETTINGS_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL,
+        BOUNDARY_LEVEL, DELETE_IN_PARTS_LEVEL, KEPT_COPY_LEVEL, MAINTENANCE_LEVEL, MARK_LEVEL,
+        NAME_LEVEL, RECOVERY_LEVEL, SETTINGS_LEVEL, SHAPE_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL,
     },
 };
 use thiserror::Error;
@@ -77,6 +77,11 @@ pub fn check(map: &ClusterMap) -> Result<(), InvalidMap> {
     );
     let has_settings = map.stored_settings().next().is_some();
     rule!(version >= SETTINGS_LEVEL || !has_settings, "cluster version {version} has no settings");
+    let maintains = map.nodes.iter().any(MapNode::is_in_maintenance);
+    rule!(
+        version >= MAINTENANCE_LEVEL || !maintains,
+        "cluster version {version} has no maintenance"
+    );
     check_nodes(&map.nodes)?;
     check_shards(map)?;
     keyspaces::check(map)?;

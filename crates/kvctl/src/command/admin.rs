@@ -21,6 +21,7 @@ use crate::output::moves::summary;
 use crate::wire::{self, BalanceOrder, MapNodeState, ShapeReport};
 
 mod args;
+mod maintain;
 mod recover;
 
 pub use args::AdminCommand;
@@ -62,7 +63,11 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
         AdminCommand::Events { watch, all: false } => return events(context, watch.watch).await,
         AdminCommand::Verify { shards } => return verify(context, shards).await,
         AdminCommand::Node(change) => {
-            waits = matches!(change.what, NodeCommand::Decommission { no_wait: false, .. });
+            waits = matches!(
+                change.what,
+                NodeCommand::Decommission { no_wait: false, .. }
+                    | NodeCommand::Maintain { no_wait: false, end: false, .. }
+            );
             node_request(context, change.what, change.dry_run).await?
         }
         AdminCommand::Shard(change) => {
@@ -122,6 +127,9 @@ pub async fn run(context: &mut Context, command: AdminCommand) -> Result<Exit> {
         _ if is_dry || !waits => Ok(Exit::Done),
         (AdminRequest::Decommission(it), _) => {
             wait_until_gone(context, it.node_id, report.map_epoch).await
+        }
+        (AdminRequest::MaintainNode(it), _) => {
+            maintain::wait_for_leaders(context, it.node_id).await
         }
         _ => wait_until_all_gone(context, &report).await,
     }
@@ -184,6 +192,11 @@ async fn node_request(
         NodeCommand::Decommission { node, .. } => {
             let node_id = context.node_id(node.id).await?;
             request!(Decommission, DecommissionRequest { node_id, dry_run })
+        }
+        NodeCommand::Maintain { node, duration, end, .. } => {
+            let node_id = context.node_id(node.id).await?;
+            let duration = duration.and_then(|it| it.try_into().ok());
+            request!(MaintainNode, MaintainNodeRequest { node_id, duration, end, dry_run })
         }
         NodeCommand::Remove { node, even_so } => {
             let node_id = context.node_id(node.id).await?;

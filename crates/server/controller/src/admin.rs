@@ -21,8 +21,8 @@ use quorate_proto::v1::{
     ShapeReport,
 };
 use quorate_proto::version::{
-    DELETE_IN_PARTS_LEVEL, KEYSPACE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL, SETTINGS_LEVEL, SHAPE_LEVEL,
-    TXN_LEVEL,
+    DELETE_IN_PARTS_LEVEL, KEYSPACE_LEVEL, MAINTENANCE_LEVEL, NAME_LEVEL, RECOVERY_LEVEL,
+    SETTINGS_LEVEL, SHAPE_LEVEL, TXN_LEVEL,
 };
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
@@ -61,8 +61,13 @@ pub(crate) async fn handle(
     }
     if let Some(name) = order.keyspace() {
         report.map_epoch = keyspaces::await_change(ctx, context, name, report.map_epoch).await?;
-    } else if matches!(order, Order::AcceptTime(_) | Order::RecoverShards(_) | Order::SetSetting(_))
-    {
+    } else if matches!(
+        order,
+        Order::AcceptTime(_)
+            | Order::RecoverShards(_)
+            | Order::SetSetting(_)
+            | Order::MaintainNode(_)
+    ) {
         reports::await_epoch(ctx, context, ctx.node_ctx.map()?.proto(), report.map_epoch).await;
     }
     Ok(report)
@@ -118,6 +123,7 @@ fn newer_feature(order: &Order) -> Option<(&'static str, u32)> {
     match order {
         Order::RecoverShards(_) => Some(("shard recoveries", RECOVERY_LEVEL)),
         Order::SetSetting(_) => Some(("stored settings", SETTINGS_LEVEL)),
+        Order::MaintainNode(_) => Some(("maintenance times", MAINTENANCE_LEVEL)),
         Order::Resize(_) => Some(("resizes", NAME_LEVEL)),
         Order::AddNode(it) if !it.name.is_empty() => Some(("node names", NAME_LEVEL)),
         Order::CreateKeyspace(it) if it.settings.iter().any(|it| it.delete_in_parts) => {

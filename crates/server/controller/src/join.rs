@@ -56,7 +56,8 @@ async fn replace_failed_node(ctx: &ControllerContext, request: &AskRequest) -> R
         let node = map.node(node_id).filter(|it| it.incarnation == request.from_incarnation);
         let is_whole =
             map.moves.is_empty() && map.groups().flat_map(|(_, of)| of).all(MapReplica::is_voter);
-        if node.is_some_and(MapNode::is_member) && is_whole && reports.lost.contains(&node_id) {
+        let is_due = reports.lost.contains(&node_id) && !map.is_in_maintenance(node_id);
+        if node.is_some_and(MapNode::is_member) && is_whole && is_due {
             map.note(format!("the storage of n{node_id} has failed"));
             give_up_directory(map, &reports, node_id)?;
         }

@@ -1,5 +1,5 @@
 //! Leader placement: transfers leaderships to preferred nodes, and away from slow nodes,
-//! faulty links, full disks, non-serving replicas and draining nodes.
+//! faulty links, full disks, non-serving replicas, draining nodes and nodes in maintenance.
 
 mod successor;
 
@@ -55,9 +55,10 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>, evictio
             // A transfer to a preferred node could undo those of the drain.
             continue;
         }
-        if node_ctx.members.faults().affects(node_ctx.node.0) {
-            let count = evict_for_fault(&node_ctx, &mut faulty, &mut faulty_terms).await;
-            evictions.inc_by(count as u64);
+        let has_fault = node_ctx.members.faults().affects(node_ctx.node.0);
+        if has_fault || is_in_maintenance(&node_ctx, node_ctx.node) {
+            let count = evict(&node_ctx, &mut faulty, &mut faulty_terms).await;
+            evictions.inc_by(if has_fault { count as u64 } else { 0 });
         } else {
             faulty = TransferHistory::default();
         }
@@ -87,8 +88,13 @@ pub async fn run(node_ctx: Arc<NodeContext>, peers: Arc<ConnectedPeers>, evictio
     }
 }
 
-/// Transfers leaderships to voters that are not slow and have no faulty link. Returns how many.
-async fn evict_for_fault(
+fn is_in_maintenance(node_ctx: &NodeContext, node: NodeId) -> bool {
+    node_ctx.map.get().is_some_and(|map| map.proto().is_in_maintenance(node.0))
+}
+
+/// Transfers leaderships to voters that are not slow, have no faulty link and are not in
+/// maintenance. Returns how many.
+async fn evict(
     node_ctx: &NodeContext,
     history: &mut TransferHistory,
     terms: &mut ObservedTerms,
@@ -100,8 +106,11 @@ async fn evict_for_fault(
     }
     let Some(map) = node_ctx.map.get() else { return 0 };
     let (map, members, own) = (map.proto(), &node_ctx.members, node_ctx.node.0);
-    let without = ineligible_or(node_ctx, |node| members.disk_level(node) > node_ctx.disk.level());
-    let overrides_pins = members.slowness(node_ctx.node).is_outage;
+    let without = ineligible_or(node_ctx, |node| {
+        members.disk_level(node) > node_ctx.disk.level() || map.is_in_maintenance(node.0)
+    });
+    let is_maintained = map.is_in_maintenance(own);
+    let overrides_pins = is_maintained || members.slowness(node_ctx.node).is_outage;
     let (faults, mut count) = (members.faults(), 0);
     // A slow leader may never deliver its log, so the transfer does not depend on that.
     let is_forced = faults.is_slow(own);
@@ -113,7 +122,7 @@ async fn evict_for_fault(
         {
             continue;
         }
-        let is_pinned = node_ctx.pinned_leaders.is_pinned(group, status.term);
+        let is_pinned = !is_maintained && node_ctx.pinned_leaders.is_pinned(group, status.term);
         // A leader that is already outside its placement may move anywhere.
         let is_placed = may_lead(map, group.0, own);
         let describe = |it: &&MapReplica| {
@@ -133,7 +142,12 @@ async fn evict_for_fault(
         let cursor = count + history.count(group);
         if let Some(at) = successor::choose(&described, &faults, overrides_pins, cursor) {
             let (to, replica) = (replicas[at].node_id, ReplicaId(replicas[at].replica_id));
-            info!(shard = group.0, to, "leader: transferring, this node is slow or a link is cut");
+            let shard = group.0;
+            if is_maintained {
+                info!(shard, to, "leader: transferring, this node is in maintenance");
+            } else {
+                info!(shard, to, "leader: transferring, this node is slow or a link is cut");
+            }
             history.record(group);
             match is_forced {
                 true => node_ctx.engine.force_transfer(group, replica),
@@ -160,7 +174,9 @@ async fn evict_for_space(
     }
     let (members, is_recent) = (&node_ctx.members, since.elapsed() < DISK_REPORT_WAIT);
     let without = ineligible_or(node_ctx, |node| {
-        members.disk_level(node) >= level || is_recent && members.disk_shortage(node).is_some()
+        members.disk_level(node) >= level
+            || is_recent && members.disk_shortage(node).is_some()
+            || is_in_maintenance(node_ctx, node)
     });
     let groups = node_ctx.engine.status().await;
     let targets = best_targets(node_ctx, &groups, &without);
@@ -239,6 +255,7 @@ async fn transfer_to_preferred(
             || !serves
             || !caught_up(&status, replica)
             || (node_ctx.is_draining)(node)
+            || map.proto().is_in_maintenance(node.0)
             || node_ctx.members.disk_level(node) != DiskLevel::Ok
             || node_ctx.members.faults().avoids(node.0)
         {
@@ -287,14 +304,16 @@ fn caught_up(status: &Status, replica: ReplicaId) -> bool {
 }
 
 /// Returns the active follower with the highest match index for each group that this node leads,
-/// excluding `without`. One that has or had a gray failure is the last choice.
+/// excluding `without`. One that is in maintenance, or has or had a gray failure, is the last
+/// choice.
 fn best_targets(
     node_ctx: &NodeContext,
     status: &[(GroupId, Status)],
     without: &BTreeSet<ReplicaId>,
 ) -> BTreeMap<GroupId, ReplicaId> {
     let faults = node_ctx.members.faults();
-    let avoided = ineligible_or(node_ctx, |node| faults.avoids(node.0));
+    let avoided =
+        ineligible_or(node_ctx, |node| faults.avoids(node.0) || is_in_maintenance(node_ctx, node));
     let of_group = |(group, status): &(GroupId, Status)| {
         let others = status.progress.iter();
         let eligible = others.filter(|other| other.active && !without.contains(&other.replica));

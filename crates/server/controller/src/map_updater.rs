@@ -240,6 +240,7 @@ impl MapUpdater {
                     state,
                     given_labels,
                     name: node.name.clone(),
+                    maintenance_until_ms: node.maintenance_until_ms,
                     ..local_map_node(&self.node_ctx.config, &self.identity)
                 };
             } else if let Some((hello, _)) = connected.get(&NodeId(node.id))

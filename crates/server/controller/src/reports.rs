@@ -121,7 +121,13 @@ pub(crate) async fn collect(ctx: &ControllerContext, map: &ClusterMap) -> NodeRe
     let asked = map.nodes.iter().filter(|node| may_respond(ctx, node.id));
     let asked = asked.map(|node| fetch(ctx, node, map.epoch));
     let responses: BTreeMap<_, _> = join_all(asked).await.into_iter().flatten().collect();
-    let mut reports = NodeReports { by_node: responses, ..NodeReports::default() };
+    let ids = map.nodes.iter().map(|node| node.id);
+    let mut reports = NodeReports {
+        by_node: responses,
+        down: ids.filter(|id| ctx.node_ctx.members.is_down(NodeId(*id))).collect(),
+        now_ms: ctx.node_ctx.clock.unix_millis(),
+        ..NodeReports::default()
+    };
     apply_settings(ctx, map, &mut reports);
     ctx.observed.lock().observer.measure(uptime(), map, &mut reports);
     reports

@@ -133,6 +133,8 @@ pub struct Metrics {
     connections_closed: Family<ReasonLabel, Counter>,
     queue_bytes: Family<QueueLabel, Gauge>,
     peers: PeerFamilies,
+    node_identity: Family<PeerLabel, Gauge>,
+    node_maintenance: Family<PeerLabel, Gauge>,
     sharding_problems: Family<[(&'static str, &'static str); 1], Gauge>,
     http_responses: Family<[(&'static str, u16); 1], Counter>,
 }
@@ -198,6 +200,8 @@ impl Metrics {
         let http = "Responses of the console and the HTTP API, by status";
         let expiry = "Unix time at which the certificate in a file expires; for CAs, the latest";
         let sharding = "Problems that splits and moves cannot correct; 0 except on the meta leader";
+        let identity = "Always 1; the label is the id by which the other nodes name this one";
+        let maintenance = "1 if that node, which may be this one, is in maintenance, otherwise 0";
         let engine = Arc::new(EngineMetrics::register(r));
         Self {
             etcd_series: NodeSeries::new(engine.fsync_seconds.clone()),
@@ -222,6 +226,8 @@ impl Metrics {
                 Family::default(),
             ),
             peers: PeerFamilies::register(r),
+            node_identity: registered(r, "node_identity", identity, Family::default()),
+            node_maintenance: registered(r, "node_maintenance", maintenance, Family::default()),
             sharding_problems: registered(r, "sharding_problems", sharding, Family::default()),
             http_responses: registered(r, "http_responses", http, Family::default()),
             registry: root,
@@ -292,6 +298,7 @@ impl Metrics {
         let label = PeerLabel { peer };
         self.peers.connected.remove(&label);
         self.peers.link_cut.remove(&label);
+        self.node_maintenance.remove(&label);
         self.peers.sent.remove(&label);
         self.peers.dropped.remove(&label);
         self.etcd_series.forget_peer(peer);
@@ -309,6 +316,14 @@ impl Metrics {
                 self.peers.clock_offset.remove(&label);
             }
         }
+    }
+
+    pub(crate) fn set_identity(&self, peer: u64) {
+        self.node_identity.get_or_create_owned(&PeerLabel { peer }).set(1);
+    }
+
+    pub(crate) fn set_maintenance(&self, peer: u64, is_on: bool) {
+        self.node_maintenance.get_or_create_owned(&PeerLabel { peer }).set(is_on.into());
     }
 
     pub(crate) fn set_link_cut(&self, peer: u64, is_cut: bool) {

@@ -155,6 +155,7 @@ fn nodes_table(view: &ClusterView, gossip: Option<&Gossip<'_>>) -> Table {
     for node in &view.nodes {
         let severity = match (&node.problem, &node.status) {
             (None, _) => Severity::Plain,
+            (Some(_), Err(_)) if node.maintenance_until_ms.is_some() => Severity::Warning,
             (Some(_), Err(_)) => Severity::Error,
             (Some(_), Ok(status)) => match status.phase() {
                 NodePhase::StorageFailed => Severity::Error,
@@ -207,6 +208,7 @@ fn node_cells(node: &NodeView, numbers: NumberFormat) -> Vec<String> {
         let state = match () {
             () if node.refused => "refuses us",
             () if node.reachable_via_peers => "out of reach",
+            () if node.maintenance_until_ms.is_some() => "maintenance",
             () => "silent",
         };
         let mut cells = vec![name, address, state.into()];
@@ -215,10 +217,15 @@ fn node_cells(node: &NodeView, numbers: NumberFormat) -> Vec<String> {
     };
     let total = totals(status);
     let bytes = |value: Option<u64>| value.map_or_else(unknown, |value| numbers.bytes(value));
+    let state = match node_state(status) {
+        _ if node.is_leaving && status.ready => "leaving",
+        "ready" if node.maintenance_until_ms.is_some() => "maintenance",
+        state => state,
+    };
     vec![
         name,
         address,
-        if node.is_leaving && status.ready { "leaving" } else { node_state(status) }.into(),
+        state.into(),
         total.leads.to_string(),
         total.replicas.to_string(),
         numbers.count(total.keys),
@@ -288,6 +295,7 @@ fn node_json(node: &NodeView, name: Option<&str>, gossip: &Gossip<'_>) -> Value 
         .with("address", node.address.as_str())
         .with("answers", node.status.is_ok())
         .with("problem", node.problem.as_deref())
+        .with_some("maintenance_until", node.maintenance_until_ms.map(describe::time))
         .with_some("gossip", gossip.json(node));
     let Ok(status) = &node.status else { return object.into() };
     let total = totals(status);

@@ -39,6 +39,7 @@ pub(super) fn add_due(map: &mut ClusterMap, reports: &NodeReports) {
         let ids = [pair[0].id, pair[1].id];
         if map.reshardings.len() < RESHARDINGS_MAX
             && nodes(map, ids[0]).is_disjoint(&reserved)
+            && !ids.iter().flat_map(|id| nodes(map, *id)).any(|node| map.is_in_maintenance(node))
             && is_harmless(map, reports, &pair)
             && copy_blocker(map, reports, &ids).is_none()
             && limits.admit(map, &ids)

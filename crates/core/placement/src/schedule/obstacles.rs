@@ -7,6 +7,7 @@ use quorate_proto::v1::{MapNode, MapNodeState, MapShard};
 use super::ScheduleBuilder;
 use crate::constraints::ADD_NODES;
 use crate::journals::blocked_handovers;
+use crate::maintenance;
 use crate::planner::{BlockedReason, Liveness, PlanStep};
 use crate::pools::Pool;
 use crate::reports::{group_names, holds_replicas, node_names, nodes_are, total_bytes};
@@ -58,7 +59,10 @@ impl ScheduleBuilder<'_> {
                 self.nodes.iter().any(|it| it.id == *id && it.state == Liveness::Unreachable)
             };
             let nodes = node_names(&self.unreachable().filter(is_unreachable).collect());
-            all.push(format!("balancing waits until all nodes respond (unreachable: {nodes})"));
+            all.push(match nodes_are(&self.maintained()) {
+                Some(maintained) => format!("balancing waits while {maintained} in maintenance"),
+                None => format!("balancing waits until all nodes respond (unreachable: {nodes})"),
+            });
         }
         if steps.is_empty() && self.map.moves.is_empty() && self.map.reshardings.is_empty() {
             all.extend(self.zone_risk());
@@ -94,6 +98,10 @@ impl ScheduleBuilder<'_> {
 
     /// Describes an unreachable node that holds replicas, and why its repair is late, if it is.
     fn absent_holder(&self, id: u64) -> String {
+        if let Some(node) = self.map.node(id).filter(|it| it.is_in_maintenance()) {
+            let state = maintenance::describe(id, node.maintenance_until_ms);
+            return format!("{state}; only shards with another failure are repaired meanwhile");
+        }
         let absent = format!(
             "n{id} holds replicas and is unreachable; start it, or run `kvctl node remove {id}`"
         );
@@ -107,6 +115,10 @@ impl ScheduleBuilder<'_> {
                  `kvctl nodes`"
             ),
         }
+    }
+
+    fn maintained(&self) -> BTreeSet<u64> {
+        self.map.nodes.iter().filter(|it| it.is_in_maintenance()).map(|it| it.id).collect()
     }
 
     fn unreachable(&self) -> impl Iterator<Item = u64> {
@@ -149,13 +161,15 @@ impl ScheduleBuilder<'_> {
         fit: impl Fn(&MapNode) -> bool,
     ) -> Vec<String> {
         let faults = self.faults(groups);
-        let [mut down, mut vacant, mut excluded, mut full] = [const { BTreeSet::new() }; 4];
+        let [mut down, mut vacant, mut excluded, mut full, mut maintained] =
+            [const { BTreeSet::new() }; 5];
         for node in self.map.nodes.iter().filter(|node| fit(node)) {
             let holds = |group| self.groups[group].iter().any(|it| it.node_id == node.id);
             let cause = match node.state() {
                 _ if groups.iter().all(holds) => continue,
                 MapNodeState::Removed | MapNodeState::Leaving => continue,
                 MapNodeState::Vacant => &mut vacant,
+                _ if node.is_in_maintenance() => &mut maintained,
                 _ if !is_in(node, &self.policy.replica_zones) => &mut excluded,
                 _ if !self.reports.by_node.contains_key(&node.id) => &mut down,
                 _ if reason == BlockedReason::NoSpace => &mut full,
@@ -168,8 +182,14 @@ impl ScheduleBuilder<'_> {
         }
         let excluded = nodes_are(&excluded)
             .map(|nodes| format!("{nodes} excluded by `kvctl cluster set replica-zones`"));
-        let causes =
-            [unreachable_hint(&down), vacant_hint(&vacant), disk_full_hint(&full), excluded];
+        let maintained = nodes_are(&maintained).map(|nodes| format!("{nodes} in maintenance"));
+        let causes = [
+            unreachable_hint(&down),
+            vacant_hint(&vacant),
+            disk_full_hint(&full),
+            excluded,
+            maintained,
+        ];
         causes.into_iter().flatten().collect()
     }
 

@@ -11,6 +11,7 @@ pub(super) enum Cause {
     Diverged,
     Unavailable,
     Down,
+    Maintenance,
     Link,
     Storage,
     DiskFull,
@@ -70,6 +71,11 @@ impl Cause {
                 Warning,
                 "Start the node, or restore its network. If its disk is lost, run `kvctl node \
                  replace`; if it will not return, `kvctl node remove`.",
+            ),
+            Self::Maintenance => (
+                Notice,
+                "Once the node has caught up, run `kvctl node maintain --end`. If the work takes \
+                 longer, repeat `kvctl node maintain --for`. Stop no other node meanwhile.",
             ),
             Self::Link => (
                 Warning,

@@ -11,6 +11,7 @@ use super::remedies::Cause;
 use super::{ClusterView, Divergence, META, NodeView, ShardView, Unavailability};
 use crate::gaps::{self, Gap};
 use crate::groups_at_zone_risk;
+use crate::maintenance;
 use crate::recovery::kept;
 
 /// The maximum number of shard problems in the summary. Further ones are only counted.
@@ -108,6 +109,13 @@ impl ClusterView {
         add(Cause::Diverged, self.diverged());
         add(Cause::Unavailable, self.unavailable_shards());
         for node in &self.nodes {
+            if let Some((id, until_ms)) = node.id.zip(node.maintenance_until_ms) {
+                let state = if node.is_down() { ", and is down" } else { "" };
+                add(Cause::Maintenance, vec![maintenance::describe(id, until_ms) + state]);
+                if node.is_down() {
+                    continue;
+                }
+            }
             let described = node.problem.iter().map(|problem| match node.id {
                 Some(id) => format!("n{id} ({}) {problem}", node.address),
                 None => format!("{} {problem}", node.address),
@@ -197,6 +205,7 @@ impl ClusterView {
         let map = self.map.as_ref()?;
         let mut replicas = map.groups().flat_map(|(_, replicas)| replicas);
         let is_removable = map.node(id)?.state() == MapNodeState::Unspecified
+            && node.maintenance_until_ms.is_none()
             && replicas.all(|replica| replica.node_id != id);
         is_removable.then(|| {
             format!("n{id} holds no replicas; if it will not return, run `kvctl node remove {id}`")

@@ -18,6 +18,18 @@ fn a_healthy_cluster_has_no_problems() {
 }
 
 #[test]
+fn a_stopped_node_in_maintenance_is_only_a_notice() {
+    let (mut answers, mut map) = (healthy_three(), map(2));
+    answers[2] = silent(3);
+    map.nodes[2].maintenance_until_ms = 60_000;
+    let problems = ClusterView::new(answers, Some(map)).overview().problems;
+    let [problem] = &problems[..] else { panic!("{problems:?}") };
+    let expected = "n3 is in maintenance until 1970-01-01T00:01:00.000Z, and is down";
+    assert_eq!(problem.description, expected);
+    assert_eq!(problem.severity(), ProblemSeverity::Notice);
+}
+
+#[test]
 fn a_silent_endpoint_outside_the_map_is_a_problem_but_not_a_node() {
     let answers = [healthy_three(), vec![NodeResponse { id: None, ..silent(4) }]].concat();
     let view = ClusterView::new(answers, Some(map(2)));

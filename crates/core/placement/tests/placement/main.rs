@@ -8,6 +8,7 @@ mod decommission;
 mod frozen;
 mod joining;
 mod kept_copies;
+mod maintenance;
 mod names;
 mod planner;
 mod resharding;
@@ -64,6 +65,7 @@ struct World {
     lost: Vec<u64>,
     /// Nodes without free disk space.
     full: Vec<u64>,
+    now_ms: u64,
 }
 
 impl World {
@@ -136,6 +138,8 @@ impl World {
         NodeReports {
             by_node: answers,
             lost: self.lost.iter().copied().collect(),
+            down: self.silent.iter().copied().collect(),
+            now_ms: self.now_ms,
             repair_enabled: true,
             ..NodeReports::default()
         }

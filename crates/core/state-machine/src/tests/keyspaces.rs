@@ -343,6 +343,13 @@ fn stored_settings_need_cluster_version_8() {
 }
 
 #[test]
+fn maintenance_needs_cluster_version_8() {
+    let maintain: Edit = |map| map.nodes[0].maintenance_until_ms = 1;
+    Meta::at_version(8).accepts(maintain);
+    Meta::at_version(7).rejects("has no maintenance", maintain);
+}
+
+#[test]
 fn an_accepted_time_needs_the_level_of_transactions() {
     let accept: Edit = |map| map.policy.get_or_insert_default().accepted_time_ms = 1;
     let mut meta = Meta::at_version(TXN_LEVEL);

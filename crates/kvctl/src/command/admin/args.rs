@@ -1,6 +1,7 @@
 //! Arguments of the administrative commands.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -11,7 +12,7 @@ use crate::encoding::Encoding;
 /// The administrative commands.
 #[derive(Debug, Subcommand)]
 pub enum AdminCommand {
-    /// Admit, decommission, remove, replace or label a node
+    /// Admit, maintain, decommission, remove, replace or label a node
     Node(WithDryRun<NodeCommand>),
     /// Split, merge or recover shards
     Shard(WithDryRun<ShardCommand>),
@@ -49,7 +50,10 @@ impl AdminCommand {
     /// Returns whether the command waits for moves, or runs until it is interrupted.
     pub fn is_long_running(&self) -> bool {
         match self {
-            Self::Node(change) => matches!(change.what, NodeCommand::Decommission { .. }),
+            Self::Node(change) => matches!(
+                change.what,
+                NodeCommand::Decommission { .. } | NodeCommand::Maintain { .. }
+            ),
             Self::Cluster(change) => matches!(change.what, ClusterCommand::Resize { .. }),
             Self::Moves { watch, wait } => *wait || watch.watch.is_some(),
             Self::Events { watch, .. } => watch.watch.is_some(),
@@ -89,6 +93,24 @@ pub struct Node {
 pub enum NodeCommand {
     /// Admit a removed name or a node that failed the join checks, or cancel a decommission
     Admit(Node),
+    /// Prepare a node for planned downtime: move its leaders away and hold off its repair
+    ///
+    /// The node can be stopped once this returns. It is refused if that would cost a shard its
+    /// majority, also together with the nodes that are down or in maintenance.
+    Maintain {
+        #[command(flatten)]
+        node: Node,
+        /// End after this time, such as 45m; at most 7d. Repeat the command to prolong it
+        #[arg(long = "for", value_name = "DURATION", required_unless_present = "end")]
+        #[arg(value_parser = crate::duration::parse_positive)]
+        duration: Option<Duration>,
+        /// End the maintenance now
+        #[arg(long, conflicts_with = "duration")]
+        end: bool,
+        /// Do not wait until the leaders have moved
+        #[arg(long)]
+        no_wait: bool,
+    },
     /// Move all replicas off a node and remove it; it then exits, or idles with --discover
     Decommission {
         #[command(flatten)]

@@ -2,7 +2,9 @@
 
 import { activity, members, overview } from "../lib/cluster.js";
 import { h } from "../lib/dom.js";
-import { age, compact, count, enumName, millis, plural, size, span } from "../lib/format.js";
+import {
+  age, clock, compact, count, day, enumName, millis, plural, size, span,
+} from "../lib/format.js";
 import { href, param } from "../lib/route.js";
 import { mosaic } from "../ui/mosaic.js";
 import { empty, loaded, notice } from "../ui/states.js";
@@ -15,6 +17,9 @@ const SLOW_LINK_MS = 50;
 /** @param {NodeOverview} entry */
 function nodeState({ node, status, problem, silent_for }) {
   if (node.state === "MAP_NODE_STATE_VACANT") return badge("", "vacant");
+  if (Number(node.maintenance_until_ms)) {
+    return badge("info", status ? "maintenance" : "maintenance, silent");
+  }
   if (!status) return badge("bad", silent_for ? `silent for ${age(millis(silent_for))}` : "silent");
   if (node.state === "MAP_NODE_STATE_LEAVING") return badge("info", "leaving");
   return badge(status.ready && !problem ? "good" : "warn", enumName(status.phase, "NODE_PHASE"));
@@ -83,11 +88,13 @@ function oneNode(entry) {
   if (!entry) return empty("nodes", "No such node", "It may have been removed.");
   const { node, status, problem } = entry;
   const { disk, memory } = status ?? {};
+  const until = Number(node.maintenance_until_ms);
   return [
     card(`Node n${node.id}`, nodeState(entry),
       [problem, ...status?.warnings ?? []].map((text) => text && notice("warn", "Problem", text)),
       facts({
         Name: node.name,
+        "Maintenance until": until > 0 && `${day(until)}, ${clock(until)}`,
         "Client address": node.client_address,
         "Peer address": node.peer_address,
         Labels: Object.entries(node.labels).map((pair) => pair.join("=")).sort().join(", "),

@@ -31,11 +31,13 @@ pub async fn run(
     let mut interval = tokio::time::interval(POLL_INTERVAL);
     let mut watch = ClockWatch::default();
     let mut assessed_epoch = 0;
+    metrics.set_identity(node_ctx.node.0);
     loop {
         interval.tick().await;
         groups(&node_ctx, &metrics.node).await;
         peers(&node_ctx, &metrics, &transport);
         keyspaces(&node_ctx, &metrics);
+        maintenance(&node_ctx, &metrics);
         crdt_replica.update_gauges();
         node_ctx.map.get().iter().for_each(|map| placement(&metrics, map.proto()));
         if let Some(map) = node_ctx.map.get().filter(|map| map.epoch() != assessed_epoch) {
@@ -76,11 +78,19 @@ async fn groups(node_ctx: &NodeContext, metrics: &NodeMetrics) {
         .set(quorate_router::idempotency::used_percent(node_ctx) as i64);
     metrics.replicas_damaged.set(damaged);
     let (mut apply_lag, mut replication_lag) = (0, 0);
+    let map = node_ctx.map.get();
+    let is_maintained = |group: u64, replica: u64| {
+        let Some(map) = map.as_ref().map(|map| map.proto()) else { return false };
+        map.replica(group, replica).is_some_and(|it| map.is_in_maintenance(it.node_id))
+    };
     for (group, status) in node_ctx.engine.status().await {
         let Some(shard) = shards.get(&group) else { continue };
         apply_lag = apply_lag.max(status.commit.0.saturating_sub(shard.applied_index.applied().0));
+        // A follower that is stopped for maintenance is expected to fall behind.
+        let others = status.progress.iter();
+        let others = others.filter(|it| it.active || !is_maintained(group.0, it.replica.0));
         // A follower that has not responded matches index 0, but a log can begin at any index.
-        let matched = status.progress.iter().map(|other| match other.matched.0 {
+        let matched = others.map(|other| match other.matched.0 {
             0 => status.base.index.0,
             matched => matched,
         });
@@ -97,6 +107,16 @@ fn keyspaces(node_ctx: &NodeContext, metrics: &Metrics) {
     let led = shards.values().filter(|shard| shard.leadership().is_leader);
     let bytes = led.map(|shard| (shard.group.0, shard.reader.status().counts.bytes)).collect();
     metrics.keyspaces.update(map.proto(), &bytes);
+}
+
+/// Alerts must resume on time even if the meta group cannot end a maintenance, so this also reads
+/// the clock.
+fn maintenance(node_ctx: &NodeContext, metrics: &Metrics) {
+    let Some(map) = node_ctx.map.get() else { return };
+    let now_ms = node_ctx.clock.unix_millis();
+    for node in map.proto().nodes.iter().filter(|node| !node.is_gone()) {
+        metrics.set_maintenance(node.id, node.maintenance_until_ms > now_ms);
+    }
 }
 
 fn placement(metrics: &Metrics, map: &ClusterMap) {

@@ -12,6 +12,7 @@
 //! | `discovery` | Founding, joining and fetching the map |
 //! | `controller` | The meta leader's scheduler and admin requests |
 //! | `scenario` | The faults and the operator |
+//! | `maintenance` | Planned downtime |
 //!
 //! `oracle` has the checks. `QUORATE_SEED` sets the first seed, and `QUORATE_SIM_MINUTES` runs as
 //! many as there is time for.
@@ -20,6 +21,7 @@ mod cluster;
 mod controller;
 mod discovery;
 mod history;
+mod maintenance;
 mod node;
 mod oracle;
 mod replica;

@@ -42,6 +42,8 @@ pub struct Cluster {
     pub loss: f64,
     /// Whether sizes and loads make the cluster split, merge and move shards by itself.
     pub is_automatic: bool,
+    /// Whether the operator puts nodes into maintenance during the faults.
+    pub maintains: bool,
     pub timers: Timers,
     pub oracle: Oracle,
     pub history: History,
@@ -67,6 +69,7 @@ impl Cluster {
             map,
             loss,
             is_automatic,
+            maintains: false,
             timers,
             oracle,
             history,

@@ -18,7 +18,8 @@ use super::history::{Event, Property};
 use super::replica::{SEAL, address};
 
 /// In seconds.
-const REPAIR_AFTER: u64 = 30;
+pub const REPAIR_AFTER: u64 = 30;
+const DOWN_AFTER: u64 = 8;
 const STALL_TIMEOUT: u64 = 15;
 const START_TIME: u64 = 1_800_000_000;
 
@@ -69,6 +70,8 @@ impl Cluster {
         NodeReports {
             by_node: peers.map(|(_, node)| (node.id, node.report())).collect(),
             lost: self.timers.silent_nodes.after(REPAIR_AFTER),
+            down: self.timers.silent_nodes.after(DOWN_AFTER),
+            now_ms: (START_TIME + self.history.now) * 1_000,
             repair_enabled: true,
             ..NodeReports::default()
         }

@@ -1,11 +1,13 @@
 //! A run: random faults and admin requests, and then an operator who follows the manual.
 
+use std::time::Duration;
+
 use quorate_proto::map::voters;
 use quorate_proto::order::Order;
 use quorate_proto::v1::{
-    AlterKeyspaceRequest, CancelMoveRequest, KeyspaceSettings, MapShard, MergeShardsRequest,
-    Placement, ReaderPlacement, RecoverShardsRequest, RemoveNodeRequest, ResizeRequest,
-    SplitShardRequest,
+    AlterKeyspaceRequest, CancelMoveRequest, KeyspaceSettings, MaintainNodeRequest, MapShard,
+    MergeShardsRequest, Placement, ReaderPlacement, RecoverShardsRequest, RemoveNodeRequest,
+    ResizeRequest, SplitShardRequest,
 };
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom};
@@ -33,6 +35,11 @@ fn resize(nodes: usize) -> Order {
     Order::Resize(ResizeRequest { nodes: nodes as u32, ..Default::default() })
 }
 
+pub fn maintain(node_id: u64, seconds: u64) -> Order {
+    let duration = Duration::from_secs(seconds).try_into().ok();
+    Order::MaintainNode(MaintainNodeRequest { node_id, duration, ..Default::default() })
+}
+
 fn place(replicas: u32, readers: u32) -> Order {
     let readers = (readers > 0).then(|| ReaderPlacement { labels: Vec::new(), count: readers });
     let placement = Placement { replicas, readers: Vec::from_iter(readers), ..Default::default() };
@@ -46,7 +53,7 @@ fn place(replicas: u32, readers: u32) -> Order {
 
 impl Cluster {
     /// Only one founder is wiped, because the meta group needs the other two.
-    fn found_under_faults(&mut self) {
+    pub fn found_under_faults(&mut self) {
         let wiped_at = self.rng.random_range(0..40);
         for second in 0..25 {
             let host = self.rng.random_range(0..FOUNDERS);
@@ -61,7 +68,7 @@ impl Cluster {
         self.heal();
     }
 
-    fn inject_faults(&mut self) {
+    pub fn inject_faults(&mut self) {
         let placements = [(1, 0), (1, 2), (1, 2), (3, 0), (3, 1), (3, 2), (5, 0)];
         let (replicas, readers) = *placements.choose(&mut self.rng).unwrap();
         self.loss = *[0.0, 0.02].choose(&mut self.rng).unwrap();
@@ -99,6 +106,10 @@ impl Cluster {
                 Order::RemoveNode(RemoveNodeRequest { node_id, ..Default::default() })
             }
             15..35 => self.recovery(),
+            35..45 if self.maintains => {
+                let Some(node) = self.map.nodes.choose(&mut self.rng) else { return };
+                maintain(node.id, self.rng.random_range(1..90))
+            }
             _ => return,
         };
         self.order(&order);
@@ -192,7 +203,7 @@ impl Cluster {
         self.hosts.iter_mut().for_each(|host| (host.is_up, host.side) = (true, 0));
     }
 
-    fn converge(&mut self) {
+    pub fn converge(&mut self) {
         if self.history.violation.is_some() {
             return;
         }
