@@ -19,12 +19,12 @@ class Cell(NamedTuple):
         return " ".join(f"{name}={value}" for name, value in self._asdict().items())
 
 
-READS = "get multi-get scan"
+READS = "get multi-get scan stream-scan"
 KEY_WRITES = "put cas increment expire delete"
 WRITES = f"{KEY_WRITES} delete-prefix append"
 # `lock` takes the key as a lock and releases it at once. `unlock` releases the key's holder.
 LEASES, LOCKS, CRDTS = "renew revoke", "lock unlock", "crdt-add crdt-read"
-CONDITIONS = "absent revision wrong-revision value wrong-value"
+CONDITIONS = "absent present revision wrong-revision value wrong-value"
 FENCES = "fence old-fence"
 
 DIMENSIONS = {

@@ -94,6 +94,7 @@ class Fixture:
         revision = int(self.rows[self.key]["revision"]) if self.rows else 0
         conditions: dict[str, tuple[str, bool | int | str]] = {
             "absent": ("absent", True),
+            "present": ("present", True),
             "revision": ("revision", revision),
             "wrong-revision": ("revision", revision + 1),
             "value": ("value", model.old_value(self.cell)),

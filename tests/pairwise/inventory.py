@@ -31,6 +31,7 @@ WITH_CELLS = {
     "Crdt/Read": "operation=crdt-read",
     "Backup/SetMode": "mode=standby",
     "etcd.KV/Range": "operation=scan",
+    "etcd.KV/RangeStream": "operation=stream-scan",
     "etcd.KV/Put": "operation=put",
     "etcd.KV/DeleteRange": "operation=delete-prefix",
     "etcd.KV/Txn": "operation=cas",
@@ -51,7 +52,7 @@ WITHOUT_CELLS = {
     "They describe or change the cluster, which all cells share": """
         Cluster GetInfo GetMap GetStatus TransferLeader ListMoves AddNode Decommission RemoveNode
         Cluster ReplaceNode LabelNode SetReplicas SetZones SetBalance CancelMove VerifyShard
-        Cluster SplitShard MergeShards Resize RecoverShards
+        Cluster SplitShard MergeShards Resize RecoverShards MaintainNode SetSetting
         Monitor GetOverview GetActivity ListEvents GetDiagnostics
         Txn ListTransactions AcceptTime
         etcd.Cluster MemberList
@@ -93,6 +94,7 @@ WITHOUT_CELLS = {
     "They matter only in a full keyspace; see `keyspaces` and `history`": """
         KeyspaceSettings max_bytes retention_bytes
     """,
+    "It matters only above 65,536 keys; see `etcd::large`": "KeyspaceSettings delete_in_parts",
 }
 
 OPTIONS = ("CreateKeyspaceRequest", "KeyspaceSettings")

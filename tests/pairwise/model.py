@@ -34,6 +34,7 @@ class State:
 FALSE_CONDITIONS = [
     Rule("It never holds", guard="wrong-revision wrong-value"),
     Rule("The key exists", guard="absent", state="not absent"),
+    Rule("The key is absent", guard="present", state="absent"),
     Rule("An absent key has no value", guard="value", state="absent"),
 ]
 
@@ -101,7 +102,7 @@ def effect(cell: Cell, state: State) -> tuple[Response, State]:
             return {"value": value}, state
         case "multi-get":
             return {"values": [value, WITNESS]}, state
-        case "scan":
+        case "scan" | "stream-scan":
             return {"values": [value] if found else []}, state
         case "put" | "cas":
             return done, replace(state, key=written)

@@ -18,7 +18,7 @@ NO_LEASES = "list round-robin crdt"
 TRUE_CONDITIONS = [
     {"guard": "none revision"},
     {"guard": "absent", "state": "absent"},
-    {"guard": "value", "state": "not absent"},
+    {"guard": "present value", "state": "not absent"},
 ]
 
 # These make no sense, so they have no cells.
@@ -50,6 +50,7 @@ MISSING = [
     Rule("These take no client session", operation=f"{LEASES} {LOCKS} {CRDTS}", retry="session"),
     Rule("Only HTTP can send them an idempotency key", operation=f"{LEASES} {LOCKS} {CRDTS}",
          api="not json", retry="idempotency-key"),
+    Rule("Only etcd has a second method for scans", api="not etcd", operation="stream-scan"),
     Rule("Only a transaction deletes a range", api="grpc json", operation="delete-prefix"),
     Rule("A pipeline has requests for one key", api="pipeline",
          operation=f"not get {KEY_WRITES} append"),
@@ -116,7 +117,7 @@ REFUSALS = [
     # Operations: docs/leases.md and docs/transactions.md.
     Refusal("FENCED", "The lock has another holder", guard="old-fence"),
     Refusal("NOT_A_NUMBER", "The large value is text", operation="increment", state="large",
-            guard="none revision value fence"),
+            guard="none present revision value fence"),
     *(Refusal("BAD_REQUEST", "The level `all` excludes a range delete across shards",
               operation="delete-prefix", **spread) for spread in [
         {"api": "txn cross-txn", "keyspace": "strict"},
@@ -139,6 +140,10 @@ REFUSALS = [
     # `kvctl batch`, `kvctl txn` and the package's `commit` have these conditions.
     Refusal("USAGE", "`cas` compares the value", api="kvctl", operation="put delete expire",
             guard="value wrong-value"),
+    Refusal("USAGE", "Only `put` asks for any revision", api="kvctl", operation="cas delete expire",
+            guard="present"),
+    Refusal("USAGE", "These change only a present key", api="python", operation="delete expire",
+            guard="present"),
     Refusal("USAGE", "An increment has no condition", api="kvctl python", operation="increment",
             guard=CONDITIONS),
     Refusal("USAGE", "An absent key has no deadline", api="kvctl python", operation="expire",

@@ -29,6 +29,8 @@ def write(it: Fixture, method: str, field: str, **request: object) -> Message | 
     match it.condition():
         case "absent", _:
             compare: Message = {"target": "CREATE", "create_revision": 0}
+        case "present", _:
+            compare = {"target": "CREATE", "result": "GREATER", "create_revision": 0}
         case "revision", revision:
             compare = {"target": "MOD", "mod_revision": revision}
         case "value", str(value):
@@ -55,6 +57,9 @@ def send(it: Fixture) -> Response:
             return {"values": [value(one["response_range"]) for one in responses]}
         case "scan":
             rows = call(it, "KV/Range", key=key, range_end=end)["kvs"]
+            return {"values": [decode(row["value"]) for row in rows]}
+        case "stream-scan":
+            rows = call(it, "KV/RangeStream", key=key, range_end=end)["range_response"]["kvs"]
             return {"values": [decode(row["value"]) for row in rows]}
         case "put" | "cas":
             new = encode(model.new_value(it.cell))

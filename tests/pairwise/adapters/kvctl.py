@@ -16,6 +16,8 @@ def flags(it: Fixture) -> list[str]:
     match it.condition(), cell.operation:
         case ("absent", _), _:
             words += ["--absent" if cell.operation == "cas" else "--if-absent"]
+        case ("present", _), _:
+            words += ["--if-present"]
         case ("revision", revision), "cas":
             words += [f"--expect-revision={revision}"]
         case ("value", value), "cas":

@@ -15,6 +15,8 @@ def condition(it: Fixture, field: str = "condition") -> Message:
     match it.condition():
         case "value", str(value):
             return {field: {"value": encode(value)}}
+        case "present", _:
+            return {field: {"revision_not_in": {"revisions": [0]}}}
         case kind, operand:
             return {field: {kind: operand}}
     return {}

@@ -26,6 +26,8 @@ def request(it: Fixture, method: str, path: str, body: str = "", **query: object
     match it.condition() if it.cell.api == "rest" else None:
         case "absent", _:
             headers["If-None-Match"] = "*"
+        case "present", _:
+            headers["If-Match"] = "*"
         case "revision", revision:
             headers["If-Match"] = f'"{revision}"'
     with closing(HTTPConnection(it.address("http"), timeout=2 * TIMEOUT)) as connection:
