@@ -195,12 +195,13 @@ fn is_pascal(name: &str) -> bool {
 /// Durations use `google.protobuf.Duration`. Only timestamps and signed clock offsets are integers.
 #[test]
 fn lengths_of_time_are_durations() {
-    const NUMBERS: [&str; 6] = [
+    const NUMBERS: [&str; 7] = [
         "checked_from_ms",
         "clock_ms",
         "clock_offset_ms",
         "expires_at_ms",
         "accepted_time_ms",
+        "maintenance_until_ms",
         "time_ms",
     ];
     const UNITS: [&str; 8] = ["ns", "nanos", "us", "micros", "ms", "millis", "secs", "seconds"];

@@ -103,7 +103,8 @@ fn values_for_later_versions_stay_where_they_are() {
         (
             "Feature",
             "UNSPECIFIED = 0, TTL = 1, LEASE = 2, FENCE = 3, TRANSACTION = 4, WATCH = 5, \
-             KEYSPACES = 6, ACK_LEVELS = 7, CRDT = 8, BACKUP = 9, EXPIRE = 10",
+             KEYSPACES = 6, ACK_LEVELS = 7, CRDT = 8, BACKUP = 9, EXPIRE = 10, \
+             DELETE_IN_PARTS = 11",
         ),
     ];
     let set = descriptors();
