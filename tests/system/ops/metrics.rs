@@ -147,6 +147,7 @@ fn registered() -> BTreeSet<String> {
         "crates/server/watch/src/metrics.rs",
         "crates/core/multiraft/src/metrics.rs",
         "crates/server/router/src/metrics.rs",
+        "crates/server/router/src/metrics/keyspaces.rs",
         "crates/server/router/src/metrics/requests.rs",
         "crates/server/router/src/metrics/shed.rs",
         "crates/server/node/src/metrics.rs",
