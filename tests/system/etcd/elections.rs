@@ -9,7 +9,7 @@ use quorate_proto::etcdserverpb::{
 use quorate_proto::method::Method;
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::within;
-use quorate_tests::until_async;
+use quorate_tests::{until, until_async};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -63,11 +63,18 @@ async fn waiters_keep_their_order_through_a_failover_unless_they_leave() {
 
     // The first attempt must not remove the key that the second has taken over.
     let again = lock(node, 7);
-    wait_for_second_attempt(node, "job/7").await;
+    // A request is counted once its key is written. The death of the leader could fail that write.
+    until("the second attempt waits", TIMEOUT, || {
+        let (_, page) = cluster.page(victim % 3 + 1, "/metrics");
+        let counts = page.lines().filter(|it| it.starts_with("quorate_requests_total{"));
+        let locks = counts.filter(|it| it.contains("\"EtcdLock\""));
+        let counted: u64 = locks.filter_map(|it| it.rsplit(' ').next()?.parse::<u64>().ok()).sum();
+        (counted == 8).then_some(())
+    });
     second.abort();
     cluster.kill(victim);
     wait_for_candidates(node, 3).await;
-    assert!(!again.is_finished());
+    assert!(!again.is_finished(), "the wait has ended: {:?}", again.await);
     call::<()>(node, Method::EtcdUnlock, UnlockRequest { key }).await.unwrap();
     assert_eq!(again.await.unwrap().unwrap().key, "job/7");
     wait_for_candidates(node, 2).await;
