@@ -308,7 +308,7 @@ async fn a_range_beyond_the_limit_is_deleted_in_parts_if_the_keyspace_allows_it(
     assert_fails(refused, Code::InvalidArgument, "--delete-in-parts");
 
     kvctl(&cluster, &format!("keyspace alter {KEYSPACE} --delete-in-parts"), 0);
-    says(&cluster, &format!("keyspace show {KEYSPACE}"), 0, "delete-in-parts\ttrue");
+    says(&cluster, &format!("keyspace show {KEYSPACE}"), 0, "delete-in-parts    true");
     let in_txn = TxnRequest::from(Request::RequestDeleteRange(all.clone()));
     assert_fails(kv.txn(patient(in_txn)).await, Code::InvalidArgument, "at most 65536 keys");
     let with_values = patient(DeleteRangeRequest { prev_kv: true, ..all.clone() });
