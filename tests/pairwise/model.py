@@ -81,8 +81,12 @@ def expected(cell: Cell) -> tuple[Response, State]:
     if cell.operation in WRITES.split():
         if may_answer_early(cell):
             response = {"applied": True}
+        elif cell.ack != "all" and cell.keyspace != "strict":
+            response["ack"] = "quorum"
         else:
-            response["ack"] = "all" if cell.ack == "all" or cell.keyspace == "strict" else "quorum"
+            # Across shards, the other voters confirm only what was written.
+            is_unconfirmed = cell.api == "cross-txn" and not response["applied"]
+            response["ack"] = "quorum" if is_unconfirmed else "all"
         if cell.api == "cross-txn" and response["applied"]:
             state = replace(state, witness=None)
     return response, state
