@@ -219,7 +219,8 @@ fn check_reachable(
 fn shortage(map: &ClusterMap, reports: &NodeReports) -> Option<String> {
     let (able, absent) = usable_nodes(map, reports);
     let (able, wanted) = (able.len(), map.replicas_wanted as usize);
-    let cause = unreachable_hint(&absent).map(|cause| format!(", as {cause}")).unwrap_or_default();
+    let cause =
+        unreachable_hint(map, &absent).map(|cause| format!(", as {cause}")).unwrap_or_default();
     (able < wanted)
         .then(|| format!("shards have nodes for {able} of their {wanted} replicas{cause}"))
 }

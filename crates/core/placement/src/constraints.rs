@@ -63,7 +63,8 @@ pub(crate) fn new_shortage(
         let old = old_pools.of_group(pool.shards[0].id);
         missing_nodes(pool, &nodes) > old.map_or(0, |old| missing_nodes(old, &old_nodes))
     })?;
-    let down = unreachable_hint(&absent).map(|down| format!(", and {down}")).unwrap_or_default();
+    let down =
+        unreachable_hint(after, &absent).map(|down| format!(", and {down}")).unwrap_or_default();
     Some(Shortage {
         cause: describe_shortage(after, pool, &nodes) + &down,
         remedy: format!("{ADD_NODES}, or {}", pool.alter_hint()),

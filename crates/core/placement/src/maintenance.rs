@@ -63,7 +63,7 @@ pub(crate) fn check_may_stop(
         return Ok(());
     }
     let causes = [
-        (maintained, "in maintenance (end it with `kvctl node maintain --end`)"),
+        (maintained, "in maintenance (once it runs again, use `kvctl node maintain NODE --end`)"),
         (down, "unreachable"),
         (unusable, "without a usable replica (see `kvctl moves`)"),
     ];

@@ -130,7 +130,7 @@ impl Tolerance {
         let placed = Self::of(map, &Faults::default());
         let mut blockers = Vec::new();
         if placed != *self {
-            blockers.extend(unreachable_hint(&faults.unreachable));
+            blockers.extend(unreachable_hint(map, &faults.unreachable));
             if !faults.cuts.is_empty() {
                 let links = Vec::from_iter(faults.cuts.iter().map(|(a, b)| format!("n{a}-n{b}")));
                 blockers.push(format!(
@@ -224,9 +224,11 @@ pub(crate) fn domains(map: &ClusterMap, include: impl Fn(&u64) -> bool) -> Domai
 const MOVING: &str = "replicas are being moved; `kvctl moves` shows the progress";
 
 /// The cause and remedy for unreachable nodes, if there are any.
-pub(crate) fn unreachable_hint(nodes: &BTreeSet<u64>) -> Option<String> {
+pub(crate) fn unreachable_hint(map: &ClusterMap, nodes: &BTreeSet<u64>) -> Option<String> {
     let them = if nodes.len() == 1 { "it" } else { "them" };
-    Some(format!("{} unreachable (start or replace {them})", nodes_are(nodes)?))
+    let is_planned = nodes.iter().all(|id| map.is_in_maintenance(*id));
+    let remedy = if is_planned { "start" } else { "start or replace" };
+    Some(format!("{} unreachable ({remedy} {them})", nodes_are(nodes)?))
 }
 
 /// The cause and remedy for full nodes, if there are any.
@@ -254,7 +256,7 @@ fn replica_blocker(map: &ClusterMap, faults: &Faults) -> String {
         (false, true) => format!("each shard has one replica; {raise}"),
         (false, false) if !map.moves.is_empty() => MOVING.to_owned(),
         (false, false) => vacant
-            .or_else(|| unreachable_hint(&faults.unreachable))
+            .or_else(|| unreachable_hint(map, &faults.unreachable))
             .or_else(|| disk_full_hint(&faults.full))
             .unwrap_or_else(|| "replicas are missing; `kvctl moves` shows the repair".to_owned()),
     }
@@ -280,7 +282,7 @@ pub(crate) fn zone_blocker(map: &ClusterMap, faults: &Faults) -> String {
         };
     }
     let is_up = |id: &u64| !faults.unreachable.contains(id);
-    let down = unreachable_hint(&faults.unreachable);
+    let down = unreachable_hint(map, &faults.unreachable);
     if let Some(down) = down.clone().filter(|_| !domains(map, is_up).can_spread(wanted)) {
         return down;
     }

@@ -25,7 +25,7 @@ pub fn check(global: &GlobalArgs, scope: Scope) -> Result<()> {
         Err(Failure::usage(format!("{what} is empty, so nothing was deleted; {remedy}")))
     };
     if let Some(name) = global.empty.iter().find(|it| !HARMLESS.contains(&it.as_str())) {
-        return refuse(format!("the argument `{name}`"), "give it a value, or leave it out");
+        return refuse(format!("the argument `{name}`"), "give it a value");
     }
     for (variable, option, used_from) in [
         ("KVCTL_ENDPOINTS", "endpoints", Scope::Cluster),

@@ -31,7 +31,8 @@ pub(crate) async fn delete(
 ) -> Result<Response<Bytes>, HttpError> {
     // An unset variable in a script would otherwise delete everything, or in another keyspace.
     if query.bytes("prefix").is_empty() {
-        let message = "the prefix is empty; to delete every key, use `kvctl del --prefix ''`";
+        let message =
+            "the prefix is empty; to delete every key, use `kvctl -k KEYSPACE del --prefix ''`";
         return Err(HttpError::invalid("prefix", message));
     }
     if query.is_blank("keyspace") {

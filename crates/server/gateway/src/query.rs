@@ -155,7 +155,7 @@ impl Query {
     }
 
     pub fn duration<T: TryFrom<Duration>>(&self, name: &str) -> Result<Option<T>, HttpError> {
-        self.parsed(name, "a positive duration, such as 500ms, 90s or 2h", |text| {
+        self.parsed(name, "a positive duration, such as 30, 90s or 2h", |text| {
             let duration = text.parse().map(Duration::from_secs).or_else(|_| parse_duration(text));
             duration.ok().filter(|it| !it.is_zero())?.try_into().ok()
         })

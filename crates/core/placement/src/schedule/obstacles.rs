@@ -184,7 +184,7 @@ impl ScheduleBuilder<'_> {
             .map(|nodes| format!("{nodes} excluded by `kvctl cluster set replica-zones`"));
         let maintained = nodes_are(&maintained).map(|nodes| format!("{nodes} in maintenance"));
         let causes = [
-            unreachable_hint(&down),
+            unreachable_hint(self.map, &down),
             vacant_hint(&vacant),
             disk_full_hint(&full),
             excluded,

@@ -74,8 +74,9 @@ impl Cause {
             ),
             Self::Maintenance => (
                 Notice,
-                "Once the node has caught up, run `kvctl node maintain --end`. If the work takes \
-                 longer, repeat `kvctl node maintain --for`. Stop no other node meanwhile.",
+                "Once the node has caught up, run `kvctl node maintain NODE --end`. If the work \
+                 takes longer, repeat `kvctl node maintain NODE --for 45m`. Stop no other node \
+                 meanwhile.",
             ),
             Self::Link => (
                 Warning,
