@@ -52,6 +52,7 @@ async fn stored_limits_split_a_shard_at_the_stored_rate() {
     }
     kvctl(&cluster, "cluster set move-rate 1MiB", 0);
     let begun = Instant::now();
+    assert!(kvctl(&cluster, "cluster set repair-after 5M", 0).contains("means months"));
     kvctl(&cluster, &format!("cluster set shard-split-bytes {MIB}MiB"), 0);
     map_where(&cluster, "the split", |map| map.shards.len() == 2).await;
     assert!(begun.elapsed().as_secs() >= u64::from(MIB - 2), "{:?}", begun.elapsed());

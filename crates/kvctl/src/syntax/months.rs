@@ -6,13 +6,14 @@ use std::time::Duration;
 use clap::{ArgMatches, Id};
 use quorate_cli_format::records::ttl::month_notice;
 
-/// The argument of `expire`, which is a duration or a word.
-const LIFETIME: &str = "lifetime";
+/// The durations that are not parsed as such: those of `expire` and `cluster set`.
+const OTHERS: [&str; 2] = ["lifetime", "duration"];
 
 /// Returns a notice for each duration with the unit `M`, in any command.
 pub fn month_notices(matches: &ArgMatches) -> BTreeSet<String> {
-    let is_duration =
-        |id: &&str| *id == LIFETIME || matches!(matches.try_get_one::<Duration>(id), Ok(Some(_)));
+    let is_duration = |id: &&str| {
+        OTHERS.contains(id) || matches!(matches.try_get_one::<Duration>(id), Ok(Some(_)))
+    };
     let durations = matches.ids().map(Id::as_str).filter(is_duration);
     let texts = durations.filter_map(|id| matches.get_raw(id)).flatten();
     let own = texts.filter_map(|text| month_notice(text.to_str()?));

@@ -144,6 +144,10 @@ pub fn parse_tunable(
     if let Some(error) = resolved.config.errors().into_iter().next() {
         return Err(invalid(error));
     }
+    // A forgotten unit would split every shard at once, and unsetting it would not undo that.
+    if key == Key::ShardSplitBytes && (1..1 << 20).contains(&resolved.config.shard_split_bytes.0) {
+        return Err(("value", format!("{key} is {value}, but must be 0 or at least 1MiB")));
+    }
     Ok(resolved.settings.into_iter().find(|it| it.key == key).map(|it| it.value))
 }
 
@@ -219,6 +223,7 @@ mod tests {
         let long = "1".repeat(TEXT_BYTES_MAX + 1);
         for (name, value, field, ending) in [
             ("move-rate", "1KiB", "value", "move-rate is 1KiB, but must be at least 1MiB"),
+            ("shard-split-bytes", "512", "value", "is 512, but must be 0 or at least 1MiB"),
             ("shard-split-load", "-1", "value", "expected a whole number"),
             ("repair-after", "", "value", "1m30s or 7d"),
             ("repair-after", long.as_str(), "value", "at most 128 bytes"),
