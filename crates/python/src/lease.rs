@@ -99,18 +99,19 @@ impl Lease {
             async move {
                 let client = settings.client()?;
                 settings.log_in(&client).await?;
-                let revoked = client.revoke_lease(id).await?;
-                release(&client, held).await?;
-                Ok(revoked)
+                let revoked = client.revoke_lease(id).await;
+                let released = release(&client, held).await;
+                Ok(revoked.and_then(|revoked| released.map(|()| revoked))?)
             }
         });
         // The request must outlast the last object that Python has of this client.
         let runtime = Arc::clone(&self.0.runtime);
         let request = |granted: Arc<Granted>| async move {
-            let revoked = granted.lease.revoke().await?;
-            release(&granted.client, granted.held.get().cloned()).await?;
+            let revoked = granted.lease.revoke().await;
+            // Even after a failure, because a detached key would not expire with the lease.
+            let released = release(&granted.client, granted.held.get().cloned()).await;
             drop(runtime);
-            Ok(revoked)
+            Ok(revoked.and_then(|revoked| released.map(|()| revoked))?)
         };
         self.0.call_or(request, fallback)
     }
