@@ -140,7 +140,7 @@ fn newer_feature(order: &Order) -> Option<(&'static str, u32)> {
 fn not_offered((feature, level): (&str, u32)) -> Failure {
     let message = format!(
         "{feature} require cluster version {level}, which is reached once every node is upgraded \
-         and running; see `kvctl version`"
+         and running without --hold-cluster-version; see `kvctl version` and `kvctl status`"
     );
     Failure::of(Reason::NotOffered, message)
 }

@@ -66,7 +66,8 @@ pub fn check_cluster_version(what: &str, level: u32, version: u32) -> Result<(),
         return Ok(());
     }
     let message = format!(
-        "{what} requires cluster version {level}, but the cluster has {version}; upgrade every node"
+        "{what} requires cluster version {level}, but the cluster has {version}; upgrade every \
+         node, and run none with --hold-cluster-version"
     );
     Err(Failure::of(Reason::NotOffered, message))
 }

@@ -53,6 +53,7 @@ async fn one_node_holds_the_cluster_version_until_it_restarts_without_the_settin
     assert_eq!(map.cluster_version, old);
     will_say(&cluster, "status", &format!("stays at version {old} ({HOLD} on n2)"));
     until("the gauge", TIMEOUT, || (cluster.metric(2, GAUGE) == 1.0).then_some(()));
+    says(&cluster, "node maintain 3 --for 1m", 5, &format!("running without {HOLD}"));
 
     restart(&mut cluster, 2, None, &[]).await;
     wait_version(&cluster, FEATURE_LEVEL).await;
