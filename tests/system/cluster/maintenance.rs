@@ -36,6 +36,9 @@ async fn one_of_three_nodes_at_a_time_gives_up_its_leaders() {
     let other = id % 3 + 1;
     kvctl(&cluster, &format!("transfer 1 {id}"), 0);
     says(&cluster, &format!("node maintain {id} --for 8d"), 2, "1 s to 7 days");
+    kvctl(&cluster, "keyspace create strict --shards 1 --ack all", 0);
+    says(&cluster, &format!("node maintain {id} --for 45m --dry-run"), 0, "writes fail in strict");
+    kvctl(&cluster, "keyspace drop strict --yes", 0);
     says(&cluster, &format!("node maintain {id} --for 45m"), 0, "can be stopped");
     assert!(cluster.leaders().await.values().all(|leader| *leader != id));
     says(&cluster, "status --output table", 0, &format!("n{id} is in maintenance until"));

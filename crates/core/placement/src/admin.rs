@@ -392,7 +392,7 @@ fn maintain(
     node.maintenance_until_ms = until_ms;
     maintenance::check_may_stop(map, reports, id)?;
     cancel(map, |_, (_, to)| to == id);
-    Ok(maintenance::describe(id, until_ms))
+    Ok(maintenance::describe(id, until_ms) + &maintenance::failing_writes(map, id))
 }
 
 fn label(

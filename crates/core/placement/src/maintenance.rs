@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_proto::duration::non_negative;
-use quorate_proto::v1::{ClusterMap, Failure, MaintainNodeRequest, MapReplica};
+use quorate_proto::v1::{AckLevel, ClusterMap, Failure, MaintainNodeRequest, MapReplica};
 use quorate_util::units::format_unix_ms;
 
 use crate::failure::{bad_request, refused};
@@ -107,6 +107,16 @@ pub(crate) fn expire(map: &mut ClusterMap, now_ms: u64) {
             let event = format!("the maintenance of n{} has expired", node.id);
             map.note(event);
         }
+    }
+}
+
+/// Warns of the keyspaces that accept no write without node `id`, if there are any.
+pub(crate) fn failing_writes(map: &ClusterMap, id: u64) -> String {
+    let strict = map.all_keyspaces().filter(|it| it.settings().ack() == AckLevel::All);
+    let affected = strict.filter(|it| map.shards_in(it.id).iter().any(|it| it.has_voter_on(id)));
+    match Vec::from_iter(affected.map(|it| it.name.as_str())).join(", ") {
+        none if none.is_empty() => none,
+        names => format!("; while it is stopped, `--ack all` makes writes fail in {names}"),
     }
 }
 
