@@ -19,7 +19,7 @@ use quorate_placement::{
     NodeReports, Observer, groups_at_zone_risk, keyspaces, moves, recovery, resharding,
 };
 use quorate_proto::raft::v1::{self as wire, ReshapeRequest, ReshapeStage};
-use quorate_proto::v1::{ClusterMap, Failure, MapMove, MapNodeState, Reason};
+use quorate_proto::v1::{ClusterMap, Failure, MapMove, MapNode, MapNodeState, Reason};
 use quorate_proto::version::SHAPE_LEVEL;
 use quorate_raft::{GroupId, NodeId, Replica, ReplicaId, Term};
 use quorate_util::platform::uptime;
@@ -105,7 +105,9 @@ fn recovers(map: &ClusterMap) -> bool {
 }
 
 fn waits(map: &ClusterMap) -> bool {
-    map.policy.as_ref().is_some_and(|policy| policy.balancing)
+    // Balancing waits for the end of a maintenance, which can take days.
+    let is_paused = map.nodes.iter().any(MapNode::is_in_maintenance);
+    map.policy.as_ref().is_some_and(|policy| policy.balancing && !is_paused)
         || map.nodes.iter().any(|node| node.state() == MapNodeState::Leaving)
         || resharding::awaiting_raise(map).next().is_some()
         || recovers(map)
