@@ -61,6 +61,7 @@ MISSING = [
     Rule("The other operations are under /v1/rpc", api="rest",
          operation="not get scan put expire delete delete-prefix"),
     Rule("HTTP's conditions compare revisions", api="rest", guard="value wrong-value"),
+    Rule("An absent key has no ETag", api="rest", guard="revision", state="absent"),
     Rule("Client sessions are under /v1/rpc", api="rest", retry="session"),
     Rule("A listener serves an etcd keyspace", api="etcd", keyspace="not etcd"),
     Rule("etcd lacks these, or has its own locks", api="etcd",
