@@ -26,7 +26,7 @@ use super::list::shards_of;
 use super::local::Local;
 use super::mode;
 use super::ordered::seal_is_exempt;
-use super::route::route;
+use super::route::{is_cut_off, route, try_elsewhere};
 use super::target::{Target, node_names, not_crdt, replica_count};
 use crate::service::CrdtReplicaService;
 
@@ -55,7 +55,17 @@ pub async fn explain(
     };
     let target = Target::of_key(service, context, &request.keyspace, key).await?;
     let (required, deadline) = (Seen::default(), Instant::now() + WRITER_TIMEOUT);
-    let at_writer = route(&target, &request, &required, |local| serve(local, &request, key));
+    let is_logged = needs_log(from_map.coordination(), operation_of(&request)?);
+    let at_writer = async {
+        // The operation would be forwarded too.
+        if is_logged
+            && is_cut_off(&target)
+            && let Some(result) = try_elsewhere(&target, &request).await
+        {
+            return result;
+        }
+        route(&target, &request, &required, |local| serve(local, &request, key)).await
+    };
     match timeout_at(deadline.min(target.deadline()), at_writer).await {
         Ok(result) if result.is_ok() || target.is_forwarded() => result,
         _ => Ok(ruled_out(from_map, "no writer has responded")),
@@ -292,9 +302,13 @@ fn describe_crdt(
         finality: class.finality.text().to_owned(),
         ..predict(target, class.coordination, writers, requested)
     };
-    let is_logged = class.coordination == Coordination::Majority
-        || matches!(explained, Explained::Seal(_) | Explained::Erase(_));
+    let is_logged = needs_log(class.coordination, explained);
     Ok(if is_logged { with_leader(response, target) } else { response })
+}
+
+fn needs_log(coordination: Coordination, explained: &Explained) -> bool {
+    coordination == Coordination::Majority
+        || matches!(explained, Explained::Seal(_) | Explained::Erase(_))
 }
 
 fn describe_plain(
