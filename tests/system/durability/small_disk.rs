@@ -390,7 +390,7 @@ async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_la
     let in_flight = kv.put(within(TIMEOUT, put.clone()));
     let (given_up, ()) = tokio::join!(in_flight, fill(&client, "hanging", 60));
     let given_up = failure(&given_up.expect_err("node 1 cannot apply it"));
-    assert!(given_up.message.contains("moved away from a slow disk"), "{given_up:?}");
+    assert!(given_up.message.contains("moved away from a slow node"), "{given_up:?}");
     assert!(kv.put(within(RPC_TIMEOUT, put)).await.unwrap().into_inner().replayed);
     let written = begun.elapsed();
     until_async("node 1 leads nothing any more", TIMEOUT, || async {
