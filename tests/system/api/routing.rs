@@ -17,6 +17,8 @@ const SHARDS: u32 = 16;
 async fn run(name: &str) {
     let options = ClusterOptions { nodes: 5, shards: SHARDS, ..ClusterOptions::default() };
     let mut cluster = Cluster::start(options).await;
+    // The programs expect the replicas to stay where they are, however long they take.
+    assert!(cluster.kvctl(&["balance", "off"]).status.success());
     let tags: Vec<String> = (1..=SHARDS).map(|shard| key_in(shard.into(), SHARDS, "tag")).collect();
     let mut program = python(&cluster, name)
         .args(["--tags", &tags.join(",")])
