@@ -28,7 +28,7 @@ pub enum Link {
         /// The loss rate.
         percent: u8,
     },
-    /// Drops the packets above [`PACKET_BYTES_MAX`], like a path with a wrong MTU. A proxy cannot
+    /// Drops the packets above `PACKET_BYTES_MAX`, like a path with a wrong MTU. A proxy cannot
     /// see packets, so it blocks a connection at the first larger read.
     SmallPackets,
     /// Passes no traffic but leaves connections open, like a network that drops all packets.
