@@ -84,6 +84,15 @@ fn assert_loads_without_errors(rows: &[Value], loads: usize) {
     assert_eq!(errors, vec![0; loads], "{rows:?}");
 }
 
+/// Checks that, in a run of one round, the row `ratio` is `this` divided by `base`.
+fn assert_ratio(rows: &[Value], ratio: &str, this: &str, base: &str) {
+    let [ratio, this, base] = [ratio, this, base].map(|name| {
+        let row = rows.iter().find(|row| row["name"] == name);
+        row.and_then(|row| row["median"].as_f64()).unwrap_or_else(|| panic!("{name}: {rows:?}"))
+    });
+    assert!((ratio * base / this - 1.0).abs() < 1e-6, "{ratio} is not {this} / {base}");
+}
+
 /// Checks that every contender has results for every trial, and that they are plausible.
 fn assert_plausible(report: &Value, contenders: &[&str]) {
     let samples = list(report, "samples");
@@ -340,9 +349,15 @@ fn transactions_are_compared_with_puts() {
     command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
     let report = json(&command.output().unwrap());
     let rows = report["rows"].as_array().unwrap();
-    assert_eq!(rows.len(), 9);
+    assert_eq!(rows.len(), 11);
     assert!(rows.iter().all(|row| row["median"].as_f64() > Some(0.0)), "{report}");
-    assert_loads_without_errors(rows, 5);
+    assert_loads_without_errors(rows, 6);
+    assert_ratio(
+        rows,
+        "4 clients, 10 accounts: rate / that of 1 client",
+        "4 clients, 10 accounts: transfers per second",
+        "1 client, 10 accounts: transfers per second",
+    );
     assert_nothing_is_left(directory.path());
 }
 

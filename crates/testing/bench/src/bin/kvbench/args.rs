@@ -194,8 +194,8 @@ pub(super) enum Command {
     ///
     /// A transfer is a one-shot transaction that increments two accounts. Each round measures, with
     /// the native client: one client's puts of 256 bytes and transfers between two shards; all
-    /// clients' puts and transfers between random accounts; and transfers among a few hot accounts.
-    /// The run fails unless the balances add up at the end.
+    /// clients' puts and transfers between random accounts; and transfers among a few hot accounts,
+    /// by one client and by all. The run fails unless the balances add up at the end.
     Txn(TxnArgs),
     /// Measure CRDT keyspaces: latency, throughput, convergence and large sets
     ///

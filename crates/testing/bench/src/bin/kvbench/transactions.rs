@@ -38,6 +38,7 @@ async fn round(bank: &Bank, args: &TxnArgs) -> Result<Round, String> {
     let transfer = bank.measure(Load::TwoShards, 1, duration).await?;
     let puts = bank.measure(Load::Put, clients, duration).await?;
     let transfers = bank.measure(Load::Among(accounts), clients, duration).await?;
+    let alone = bank.measure(Load::Among(hot_accounts), 1, duration).await?;
     let hot = bank.measure(Load::Among(hot_accounts), clients, duration).await?;
     let p50 = |name: &str, of: &Measured| Quantity::of_load(name, of.p50_ms, of.failed);
     let rate = |name: String, of: &Measured| Quantity::of_load(name, of.per_second, of.failed);
@@ -51,7 +52,9 @@ async fn round(bank: &Bank, args: &TxnArgs) -> Result<Round, String> {
         rate(format!("{many}: puts per second"), &puts),
         rate(format!("{many}: transfers per second"), &transfers),
         Quantity::new(format!("{many}: transfer / put rate"), rate_ratio),
+        rate(format!("1 client, {hot_accounts} accounts: transfers per second"), &alone),
         rate(format!("{few}: transfers per second"), &hot),
+        Quantity::new(format!("{few}: rate / that of 1 client"), hot.per_second / alone.per_second),
         Quantity::new(format!("{few}: least commits of a client"), hot.least_per_client as f64),
         Quantity::new(format!("{few}: median commits of a client"), hot.median_per_client as f64),
     ])
