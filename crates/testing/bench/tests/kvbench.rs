@@ -203,6 +203,35 @@ fn etcd_is_measured_beside_ours() {
 
 #[test]
 #[ignore = "full tier"]
+fn transactions_of_two_puts_are_compared_with_etcd_and_another_binary() {
+    slots::run_alone();
+    let directory = directory();
+    let run = |more: &[&str]| {
+        let mut command = kvbench(directory.path(), &[SHORT, "--operations=txn"]);
+        json(&command.args(more).output().expect("kvbench runs"))
+    };
+    let report = run(&["--versus", binaries::path("kvnode").to_str().unwrap()]);
+    let rows = list(&report, "rows");
+    assert_eq!(rows.len(), 2 * 2, "both ways with each number of clients");
+    for row in rows {
+        assert!(row["this"]["failed"] == 0 && row["other"]["failed"] == 0, "{row}");
+        assert!(row["ratio"]["median"].as_f64() > Some(0.0), "{row}");
+    }
+    if needs::met("kvbench --operations txn", Need::Etcd) {
+        let report = run(&["--bare-only"]);
+        assert!(list(&report, "samples").iter().all(|sample| sample["failed"] == 0), "{report}");
+        let ratios = list(&report, "ratios");
+        assert_eq!(ratios.len(), 1 + 2, "the load, and each number of clients");
+        for ratio in &ratios[1..] {
+            assert!(ratio["operation"] == "txn" && ratio["contender"] == "quorate_bare", "{ratio}");
+            assert!(ratio["per_second"]["median"].as_f64() > Some(0.0), "{ratio}");
+        }
+    }
+    assert_nothing_is_left(directory.path());
+}
+
+#[test]
+#[ignore = "full tier"]
 fn the_slower_of_two_programs_is_told_apart() {
     slots::run_alone();
     let (directory, beside) = (directory(), directory());

@@ -93,6 +93,10 @@ pub(super) struct Args {
     #[command(flatten)]
     pub(super) common: CommonArgs,
 
+    /// Measure Quorate only with bare clients, and not also with the native client
+    #[arg(long)]
+    pub(super) bare_only: bool,
+
     /// Number of Quorate shards, each with three replicas
     #[arg(long, value_name = "N", default_value_t = SHARDS)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=4096))]
@@ -356,6 +360,10 @@ impl Args {
                 self.keys
             )));
         }
+        if self.operations.contains(&Workload::Txn) && self.keys < 2 {
+            let why = "a transaction has 2 different keys, but there is only 1 (--keys)";
+            return Err(KvbenchError::Usage(why.to_owned()));
+        }
         let config = TrialConfig {
             keys: self.keys,
             value_size: self.value_size as usize,
@@ -366,8 +374,9 @@ impl Args {
         let mut clients = self.clients.clone();
         clients.sort_unstable();
         clients.dedup();
-        let (rounds, connections) = (self.rounds, self.connections);
-        Ok(BenchPlan { rounds, operations: self.operations.clone(), clients, connections, config })
+        let Args { rounds, connections, bare_only, .. } = *self;
+        let operations = self.operations.clone();
+        Ok(BenchPlan { rounds, operations, clients, connections, bare_only, config })
     }
 
     /// Returns the cluster configuration.
@@ -474,6 +483,9 @@ mod tests {
         let plan = Args::parse_from(["kvbench", "--operations=bundle", "--keys=127"]).plan();
         let message = plan.unwrap_err().to_string();
         assert!(message.starts_with("a bundle has 128 different keys"), "{message}");
+        let plan = Args::parse_from(["kvbench", "--operations=txn", "--keys=1"]).plan();
+        let message = plan.unwrap_err().to_string();
+        assert!(message.starts_with("a transaction has 2 different keys"), "{message}");
     }
 
     #[test]

@@ -311,7 +311,14 @@ mod tests {
         let config =
             TrialConfig { keys: 10, value_size: 256, warm_up, duration, ..TrialConfig::default() };
         let operations = vec![Workload::Put, Workload::Get];
-        BenchPlan { rounds: 3, operations, clients: vec![64], connections: 1, config }
+        BenchPlan {
+            rounds: 3,
+            operations,
+            clients: vec![64],
+            connections: 1,
+            bare_only: false,
+            config,
+        }
     }
 
     fn samples() -> Vec<Sample> {

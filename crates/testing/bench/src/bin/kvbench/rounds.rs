@@ -55,8 +55,17 @@ pub(super) struct BenchPlan {
     pub(super) clients: Vec<u32>,
     /// Connections to each node.
     pub(super) connections: u32,
+    /// Whether the native client is left out.
+    pub(super) bare_only: bool,
     #[serde(flatten)]
     pub(super) config: TrialConfig,
+}
+
+impl BenchPlan {
+    /// Whether the plan measures this contender's kind of client.
+    pub(super) fn includes(&self, contender: Contender) -> bool {
+        !self.bare_only || contender != Contender::QuorateNative
+    }
 }
 
 /// A trial's parameters and results.
@@ -98,7 +107,9 @@ pub(super) async fn run(
 ) -> Result<Vec<Sample>, KvbenchError> {
     let mut samples = Vec::new();
     for round in 1..=plan.rounds {
-        for contender in order(round, setup.etcd.is_some()) {
+        for contender in
+            order(round, setup.etcd.is_some()).into_iter().filter(|it| plan.includes(*it))
+        {
             let (name, (kind, client_kind)) = (contender.name(), contender.kinds());
             eprintln!("round {round} of {}: {name}: starting", plan.rounds);
             let mut testbed = Testbed::start(name, kind, setup, plan.connections).await?;

@@ -5,6 +5,8 @@ mod etcd;
 mod native;
 
 use bytes::Bytes;
+use quorate_client::api::{CommitResponse, Program, TxnOperation};
+use quorate_client::txn;
 use tonic::metadata::MetadataValue;
 
 pub(super) use bare::Bare;
@@ -56,6 +58,12 @@ pub(super) trait StoreClient: Clone + Send + 'static {
         bundle: Vec<(Bytes, Bytes)>,
     ) -> impl Future<Output = Result<(), OperationError>> + Send;
 
+    /// Writes two distinct keys atomically.
+    fn transact(
+        &mut self,
+        puts: [(Bytes, Bytes); 2],
+    ) -> impl Future<Output = Result<(), OperationError>> + Send;
+
     /// Reads a key.
     fn get(
         &mut self,
@@ -84,6 +92,21 @@ fn timed<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.metadata_mut().insert("grpc-timeout", MetadataValue::from_static("20S"));
     request
+}
+
+/// Returns a Quorate transaction that writes these keys.
+fn program_of(puts: [(Bytes, Bytes); 2]) -> Program {
+    let then = puts.into_iter().map(|(key, value)| TxnOperation::from(txn::put(key, value)));
+    Program { then: then.collect(), ..Program::default() }
+}
+
+/// Fails a transaction that wrote nothing.
+fn check_applied(response: &CommitResponse) -> Result<(), OperationError> {
+    if response.applied {
+        Ok(())
+    } else {
+        Err(OperationError("a transaction wrote nothing".into()))
+    }
 }
 
 /// Writes keys with concurrent single puts.

@@ -99,6 +99,8 @@ pub(super) enum Workload {
     Mixed,
     /// Compare-and-set on a known revision
     Swap,
+    /// Transactions that overwrite two random keys, which in Quorate are mostly in different shards
+    Txn,
     /// Linearizable scans of 1,000 keys
     Scan,
     /// Read the first 500 keys. The etcd API also counts the others.
@@ -120,6 +122,7 @@ impl Workload {
             Workload::StaleGet => "stale get",
             Workload::Mixed => "mixed",
             Workload::Swap => "swap",
+            Workload::Txn => "txn",
             Workload::Scan => "scan",
             Workload::Page => "page",
             Workload::Bundle => "bundle",
@@ -438,6 +441,7 @@ enum Operation {
     /// The first key index and the most rows.
     Scan(u64, u64),
     Bundle(Vec<(Bytes, Bytes)>),
+    Txn([(Bytes, Bytes); 2]),
 }
 
 /// One client of the closed loop.
@@ -478,6 +482,14 @@ impl<S: StoreClient> Worker<S> {
                 };
                 Operation::Swap(own, revision, value())
             }
+            Workload::Txn => {
+                // etcd rejects a transaction that writes a key twice.
+                let mut other = self.keys.next_key();
+                while other == chosen {
+                    other = self.keys.next_key();
+                }
+                Operation::Txn([(key(chosen), value()), (key(other), value())])
+            }
             Workload::Scan => Operation::Scan(chosen, ROWS),
             Workload::Page => Operation::Scan(0, PAGE_KEYS),
             Workload::Fill => {
@@ -492,7 +504,7 @@ impl<S: StoreClient> Worker<S> {
         })
     }
 
-    /// Executes an operation and returns the number of keys written.
+    /// Executes an operation and returns the number of writes. A transaction is one write.
     async fn execute(&mut self, operation: Operation) -> Result<u64, OperationError> {
         let TrialConfig { keys, value_size, .. } = self.shared.config;
         let key = |number| self.shared.config.key(number);
@@ -514,6 +526,7 @@ impl<S: StoreClient> Worker<S> {
                 check(rows as usize, (keys - from).min(limit) as usize, "rows").map(|()| 0)
             }
             Operation::Bundle(bundle) => self.store.put_all(bundle).await.map(|()| BUNDLE),
+            Operation::Txn(puts) => self.store.transact(puts).await.map(|()| 1),
         }
     }
 }

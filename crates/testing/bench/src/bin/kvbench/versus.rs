@@ -37,7 +37,8 @@ pub(super) async fn run(
 ) -> Result<Vec<Comparison>, KvbenchError> {
     let mut testbeds = [loaded(plan, this).await?, loaded(plan, other).await?];
     let mut rows = Vec::new();
-    for contender in [Contender::QuorateBare, Contender::QuorateNative] {
+    let contenders = [Contender::QuorateBare, Contender::QuorateNative];
+    for contender in contenders.into_iter().filter(|it| plan.includes(*it)) {
         for &operation in &plan.operations {
             for &clients in &plan.clients {
                 rows.push(row(plan, &mut testbeds, contender, operation, clients).await?);

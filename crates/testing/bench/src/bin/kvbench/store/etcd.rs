@@ -94,6 +94,10 @@ impl StoreClient for Etcd {
         response.map(drop).map_err(OperationError::from)
     }
 
+    async fn transact(&mut self, puts: [(Bytes, Bytes); 2]) -> Result<(), OperationError> {
+        self.put_all(Vec::from(puts)).await
+    }
+
     async fn get(
         &mut self,
         key: Bytes,

@@ -8,8 +8,8 @@ use quorate_client::Client;
 use quorate_client::api::ReadLevel;
 
 use super::{
-    Freshness, OperationError, ReadResult, RoundRobin, StoreClient, absent, put_concurrently,
-    revision_mismatch,
+    Freshness, OperationError, ReadResult, RoundRobin, StoreClient, absent, check_applied,
+    program_of, put_concurrently, revision_mismatch,
 };
 
 /// Native clients, each with one connection to every node.
@@ -47,6 +47,10 @@ impl StoreClient for Native {
         };
         try_join_all(shards.into_values().map(|puts| batch(puts).into_future())).await?;
         Ok(())
+    }
+
+    async fn transact(&mut self, puts: [(Bytes, Bytes); 2]) -> Result<(), OperationError> {
+        check_applied(&self.0.next().commit(program_of(puts)).await?)
     }
 
     async fn get(

@@ -63,6 +63,10 @@ impl StoreClient for Scripted {
         Ok(())
     }
 
+    async fn transact(&mut self, puts: [(Bytes, Bytes); 2]) -> Result<(), OperationError> {
+        self.put_all(Vec::from(puts)).await
+    }
+
     async fn get(
         &mut self,
         key: Bytes,
@@ -264,6 +268,12 @@ async fn each_sort_of_work_does_what_its_name_says() {
     let result = measure_of(&store, Workload::Bundle, 2, 500).await.unwrap();
     assert!((result.per_second - 100.0 * 128.0).abs() < 500.0, "{result:?}");
     assert_eq!(result.syncs_per_write, Some(3.0));
+
+    // The store checks that the keys differ, even if there are only two.
+    let store = Scripted::new(Duration::from_millis(20));
+    let result = measure_of(&store, Workload::Txn, 2, 2).await.unwrap();
+    assert!((result.per_second - 100.0).abs() < 5.0, "{result:?}");
+    assert_eq!(result.syncs_per_write, Some(6.0), "three for each key");
 
     let result = measure(&fresh(), Workload::Scan, 2).await.unwrap();
     assert!(result.failed == 0 && result.operations > 300, "{result:?}");
