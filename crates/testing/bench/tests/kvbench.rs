@@ -410,12 +410,20 @@ fn watches_and_leases_are_measured() {
     command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
     let report = json(&command.output().unwrap());
     let rows = report["rows"].as_array().unwrap();
-    assert_eq!(rows.len(), if with_etcd { 23 } else { 12 }, "{report}");
+    assert_eq!(rows.len(), if with_etcd { 29 } else { 14 }, "{report}");
     for row in rows {
         let is_zero = row["median"].as_f64().unwrap() == 0.0;
         assert_eq!(is_zero, row["name"].as_str().unwrap().starts_with("leases "), "{row}");
     }
-    assert_loads_without_errors(rows, if with_etcd { 8 } else { 5 });
+    assert_loads_without_errors(rows, if with_etcd { 11 } else { 7 });
+    if with_etcd {
+        let pairs = [("native API", "separate"), ("etcd API", "separate"), ("etcd API", "shared")];
+        for (api, streams) in pairs {
+            let rate = |of: &str| format!("events per second: {of}, {streams} streams");
+            let ratio = format!("{streams} streams: {api} / etcd");
+            assert_ratio(rows, &ratio, &rate(api), &rate("etcd"));
+        }
+    }
     assert_nothing_is_left(directory.path());
 }
 

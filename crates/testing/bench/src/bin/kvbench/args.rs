@@ -210,8 +210,12 @@ pub(super) enum Command {
     /// Compare watches and leases with etcd's, and measure the cost of the change history
     ///
     /// Each round has a new cluster of each store, in alternating order, and values have 256 bytes.
-    /// Quorate uses the native client. etcd's puts and keep-alives go to its leader, and up to 128
-    /// of its watchers share a stream, as with its own client. Watchers are spread over the nodes.
+    /// Quorate uses the native client. etcd's puts and keep-alives go to its leader. Watchers are
+    /// spread over the nodes, with up to 128 on a connection.
+    ///
+    /// The fan-out trial also measures Quorate's etcd API, with the same client as etcd. The
+    /// watchers on a connection either have separate streams or share one, as with etcd's own
+    /// client. The native API has only separate streams. Each combination has a new cluster.
     Watch(WatchArgs),
     /// Compare Quorate's etcd API with etcd, using the same client for both
     ///

@@ -1,5 +1,6 @@
 //! `kvbench watch`: watches and leases beside etcd's, and the cost of the change history.
 
+mod fan_out;
 mod leases;
 mod subject;
 mod trials;
@@ -49,7 +50,8 @@ pub(super) async fn run(args: &WatchArgs, setup: &ClusterSetup) -> Result<Vec<Ro
     let mut rows = Vec::new();
     // The trials of a group share a cluster.
     let groups = [
-        (vec![Latency, FanOut, Stalled], args.rounds),
+        (vec![Latency, Stalled], args.rounds),
+        (vec![FanOut], args.rounds),
         (vec![History], args.rounds),
         (vec![Leases], 1),
     ];
@@ -57,7 +59,10 @@ pub(super) async fn run(args: &WatchArgs, setup: &ClusterSetup) -> Result<Vec<Ro
         trials.retain(|trial| args.only.contains(trial));
         let mut rounds = Vec::new();
         for number in (0..count).filter(|_| !trials.is_empty()) {
-            rounds.push(round(number, &trials, args, setup).await?);
+            rounds.push(match trials[..] {
+                [FanOut] => fan_out::round(number, args, setup).await?,
+                _ => round(number, &trials, args, setup).await?,
+            });
         }
         rows.extend(quantities::rows(&rounds));
     }
@@ -90,14 +95,8 @@ async fn round(
         order.insert(number as usize % 2, (StoreKind::Etcd, &mut theirs));
     }
     for (kind, figures) in order {
-        let mut cluster = Cluster::start(kind, setup).await?;
-        let limit = OVERRUN_MAX + args.duration * 4 + args.hold;
-        let measured = Box::pin(measure(kind, &cluster, trials, args));
-        let measured = tokio::time::timeout(limit, measured).await;
-        cluster.check_alive()?;
-        let measured = measured.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        *figures =
-            measured.map_err(|it| KvbenchError::Trial { trial: kind.name().into(), why: it.0 })?;
+        let trial = async |cluster: &Cluster| measure(kind, cluster, trials, args).await;
+        *figures = on_new_cluster(kind, args, setup, trial).await?;
     }
     let mut round = Round::new();
     for Figure { quantity, is_compared } in ours {
@@ -114,6 +113,21 @@ async fn round(
     Ok(round)
 }
 
+/// Starts a cluster, and runs a trial on it with a time limit.
+async fn on_new_cluster<T>(
+    kind: StoreKind,
+    args: &WatchArgs,
+    setup: &ClusterSetup,
+    trial: impl AsyncFnOnce(&Cluster) -> Result<T>,
+) -> Result<T, KvbenchError> {
+    let mut cluster = Cluster::start(kind, setup).await?;
+    let limit = OVERRUN_MAX + args.duration * 4 + args.hold;
+    let measured = tokio::time::timeout(limit, Box::pin(trial(&cluster))).await;
+    cluster.check_alive()?;
+    let measured = measured.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    measured.map_err(|it| KvbenchError::Trial { trial: kind.name().into(), why: it.0 })
+}
+
 async fn measure(
     kind: StoreKind,
     cluster: &Cluster,
@@ -128,7 +142,7 @@ async fn measure(
     for trial in trials {
         let figures = match trial {
             WatchTrial::Latency => trials::latency(&subject, args.duration).await?,
-            WatchTrial::FanOut => trials::fan_out(&subject, args).await?,
+            WatchTrial::FanOut => unreachable!("fan-out has rounds of its own"),
             WatchTrial::Stalled => trials::stalled(&subject, args).await?,
             WatchTrial::History => trials::history(&subject, args).await?,
             WatchTrial::Leases => leases::run(&subject, cluster, args).await?,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::try_join_all;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use quorate_client::{Client, ClientConfig};
@@ -24,6 +25,15 @@ const WATCHERS_PER_CONNECTION: usize = 128;
 pub(super) enum Subject {
     Quorate(Client),
     Etcd { leader: Channel, nodes: Vec<String> },
+}
+
+/// How the watchers on one connection are divided among streams.
+#[derive(Clone, Copy)]
+pub(super) enum Streams {
+    /// Each watcher has a stream of its own.
+    Separate,
+    /// All share one stream, as with etcd's own client. The native API ignores this.
+    Shared,
 }
 
 /// A stream that carries one or more watchers.
@@ -82,6 +92,7 @@ impl Subject {
         directory: &str,
         count: usize,
         turn: usize,
+        streams: Streams,
     ) -> Result<Vec<Feed>> {
         match self {
             Subject::Quorate(client) => {
@@ -91,9 +102,9 @@ impl Subject {
             Subject::Etcd { nodes, .. } => {
                 let shares = (0..count).step_by(WATCHERS_PER_CONNECTION);
                 let feeds = shares.zip(nodes.iter().cycle().skip(turn)).map(|(first, node)| {
-                    etcd_feed(node, directory, WATCHERS_PER_CONNECTION.min(count - first))
+                    etcd_feeds(node, directory, WATCHERS_PER_CONNECTION.min(count - first), streams)
                 });
-                futures::future::try_join_all(feeds).await
+                Ok(try_join_all(feeds).await?.into_iter().flatten().collect())
             }
         }
     }
@@ -113,13 +124,28 @@ async fn quorate_feed(client: &Client, directory: &str) -> Result<Feed> {
     Ok(Feed { watchers: 1, responses: responses.boxed() })
 }
 
-async fn etcd_feed(node: &str, directory: &str, watchers: usize) -> Result<Feed> {
+/// Starts watchers on a new connection.
+async fn etcd_feeds(
+    node: &str,
+    directory: &str,
+    watchers: usize,
+    streams: Streams,
+) -> Result<Vec<Feed>> {
+    let (count, each) = match streams {
+        Streams::Separate => (watchers, 1),
+        Streams::Shared => (1, watchers),
+    };
+    let channel = connect(node).await?;
+    try_join_all((0..count).map(|_| etcd_feed(channel.clone(), directory, each))).await
+}
+
+async fn etcd_feed(channel: Channel, directory: &str, watchers: usize) -> Result<Feed> {
     // `0` follows `/`.
     let [key, range_end] = ['/', '0'].map(|last| format!("{directory}{last}").into());
     let create = WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests = stream::repeat(request).take(watchers).chain(stream::pending());
-    let responses = WatchClient::new(connect(node).await?).watch(requests).await?.into_inner();
+    let responses = WatchClient::new(channel).watch(requests).await?.into_inner();
     let mut responses = responses.map(|response| match response? {
         response if response.canceled => Err(OperationError("a watch was cancelled".into())),
         response => Ok(response.events.len()),

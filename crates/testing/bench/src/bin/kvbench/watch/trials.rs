@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::TryFutureExt;
 use quorate_loadgen::Latencies;
-use tokio::task::JoinSet;
 
-use super::subject::Subject;
+use super::subject::{Streams, Subject};
 use super::{Figure, Result};
 use crate::args::WatchArgs;
 use crate::cluster::NODES;
@@ -28,7 +27,7 @@ pub(super) async fn latency(subject: &Subject, duration: Duration) -> Result<Vec
     for turn in 0..NODES {
         // A follower could still send an event of the previous turn's directory.
         let directory = format!("latency{turn}");
-        let mut feed = subject.watch(&directory, 1, turn).await?.remove(0);
+        let mut feed = subject.watch(&directory, 1, turn, Streams::Separate).await?.remove(0);
         let mut sample = async || -> Result<Duration> {
             let sent = Instant::now();
             let event = feed.expect(1).map_ok(|()| sent.elapsed());
@@ -49,34 +48,11 @@ pub(super) async fn latency(subject: &Subject, duration: Duration) -> Result<Vec
     ])
 }
 
-pub(super) async fn fan_out(subject: &Subject, args: &WatchArgs) -> Result<Vec<Figure>> {
-    let WatchArgs { clients, watchers, events, .. } = *args;
-    let mut tasks = JoinSet::new();
-    for mut feed in subject.watch("fan", watchers as usize, 0).await? {
-        tasks.spawn(async move { feed.expect(events as usize).await });
-    }
-    let started = Instant::now();
-    for client in 0..clients {
-        let subject = subject.clone();
-        tasks.spawn(async move {
-            for _ in (client..events).step_by(clients as usize) {
-                put(&subject, "fan", VALUE_BYTES).await?;
-            }
-            Ok(())
-        });
-    }
-    while let Some(result) = tasks.join_next().await {
-        result??;
-    }
-    let rate = f64::from(watchers) * f64::from(events) / started.elapsed().as_secs_f64();
-    Ok(vec![Figure::compared(Quantity::of_job("events per second", rate))])
-}
-
 pub(super) async fn stalled(subject: &Subject, args: &WatchArgs) -> Result<Vec<Figure>> {
     let mut tallies: [Tally; 2] = Default::default();
     // This order cancels a steady drift.
     for (turn, watchers) in [0, 1, 1, 0].into_iter().enumerate() {
-        let _unread = subject.watch("load", watchers, turn).await?;
+        let _unread = subject.watch("load", watchers, turn, Streams::Separate).await?;
         for _ in 0..FILL.0 {
             put(subject, "load", FILL.1).await?;
         }
@@ -108,7 +84,7 @@ async fn put_load(subject: &Subject, clients: u32, duration: Duration) -> Result
 }
 
 /// Writes a random value to a random key under `directory`.
-async fn put(subject: &Subject, directory: &str, bytes: usize) -> Result<()> {
+pub(super) async fn put(subject: &Subject, directory: &str, bytes: usize) -> Result<()> {
     let mut value = vec![0_u8; bytes];
     rand::fill(&mut value[..]);
     let key = format!("{directory}/{:06}", rand::random_range(0..KEYS));
