@@ -137,6 +137,9 @@ pub const OVERDUE_LEVEL: u32 = 8;
 /// The cluster version from which a replica with damaged rows is repaired in place.
 pub const REPAIR_LEVEL: u32 = 8;
 
+/// The feature level from which the steps of transactions share messages and log entries.
+pub const STEPS_LEVEL: u32 = 8;
+
 static LEVEL_OF_PROCESS: AtomicU32 = AtomicU32::new(FEATURE_LEVEL);
 
 /// Returns the feature level of this process: [`FEATURE_LEVEL`], unless a test overrides it.

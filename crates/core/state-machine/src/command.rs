@@ -12,8 +12,8 @@ use quorate_proto::limits::PRINCIPAL_TAG_BYTES;
 use quorate_proto::raft::v1::etcd_command::Action as EtcdAction;
 use quorate_proto::raft::v1::{
     CancelWrite, ChangeMap, Command, CommandSession, Decide, EtcdCommand, ImportBatch, KeyLock,
-    LeaseChange, LockSet, Prepare, RangeLock, Resolve, RunProgram, SealShard, Tick, Write,
-    command::Action,
+    LeaseChange, LockSet, Prepare, PrepareAndDecide, RangeLock, Resolve, RunProgram, SealShard,
+    Tick, TxnSteps, Write, command::Action,
 };
 use quorate_proto::span::ShardSpan;
 use quorate_proto::v1::{
@@ -22,8 +22,8 @@ use quorate_proto::v1::{
 use quorate_proto::version::{
     AUTH_LEVEL, COUNTER_LEVEL, CRDT_LEVEL, ETCD_LEVEL, GAP_LEVEL, IDEMPOTENCY_LEVEL,
     KEYSPACE_LEVEL, LEASE_EXTENSION_LEVEL, LEASE_ROW_LEVEL, LEASE_TIMER_LEVEL, MARK_LEVEL,
-    REPEAT_LEVEL, SHAPE_LEVEL, SKIP_REVISION_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL, VALUES_LEVEL,
-    feature_level,
+    REPEAT_LEVEL, SHAPE_LEVEL, SKIP_REVISION_LEVEL, STEPS_LEVEL, SUCCESSION_LEVEL, TXN_LEVEL,
+    VALUES_LEVEL, feature_level,
 };
 
 use crate::error::{ApplyError, DecodeError};
@@ -125,6 +125,29 @@ pub fn prepare(prepare: Prepare) -> Command {
 #[must_use]
 pub fn decide(decide: Decide, session: Option<CommandSession>) -> Command {
     at_txn_level(Action::Decide(decide), session)
+}
+
+/// Like [`decide`], for an attempt that has not prepared the shard of its anchor.
+#[must_use]
+pub fn prepare_and_decide(commit: PrepareAndDecide, session: Option<CommandSession>) -> Command {
+    let action = Action::PrepareAndDecide(commit);
+    Command { feature_level: STEPS_LEVEL, ..new_command(action, session) }
+}
+
+/// Creates a command with the effect of a [`resolve`] and several [`prepare`]s.
+#[must_use]
+pub fn steps(steps: TxnSteps) -> Command {
+    Command { feature_level: STEPS_LEVEL, ..new_command(Action::Steps(steps), None) }
+}
+
+/// Returns the Prepares that an action consists of.
+#[must_use]
+pub fn prepares(action: &Action) -> &[Prepare] {
+    match action {
+        Action::Prepare(prepare) => std::slice::from_ref(prepare),
+        Action::Steps(steps) => &steps.prepares,
+        _ => &[],
+    }
 }
 
 /// Creates a command that removes intents. Its entry must be stamped after every commit time in it.

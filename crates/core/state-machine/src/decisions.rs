@@ -49,8 +49,7 @@ pub struct Decision {
 
 impl Decision {
     fn row_key(&self) -> RowKey {
-        let TxnAttempt { id, keyspace, anchor, .. } = &self.attempt;
-        RowKey::new(RowKind::Decision, *keyspace, &[&id[..], anchor].concat())
+        decision_key(&self.attempt)
     }
 
     fn encode(self) -> Vec<u8> {
@@ -73,6 +72,10 @@ impl Decision {
             _ => Err(DecodeError::new("a decision row", "it has no valid attempt and locks")),
         }
     }
+}
+
+pub(crate) fn decision_key(TxnAttempt { id, keyspace, anchor, .. }: &TxnAttempt) -> RowKey {
+    RowKey::new(RowKind::Decision, *keyspace, &[&id[..], anchor].concat())
 }
 
 /// Returns the anchor key of a decision row.

@@ -6,7 +6,10 @@ use bytes::Bytes;
 use quorate_proto::{
     raft::v1::{Command, Tick, Write, command::Action},
     v1::ClusterMap,
-    version::{AUTH_LEVEL, CRDT_LEVEL, EXPIRE_LEVEL, REVISION_LIST_LEVEL, SHAPE_LEVEL, TXN_LEVEL},
+    version::{
+        AUTH_LEVEL, CRDT_LEVEL, EXPIRE_LEVEL, REVISION_LIST_LEVEL, SHAPE_LEVEL, STEPS_LEVEL,
+        TXN_LEVEL,
+    },
 };
 use quorate_raft::{Entry, EntryKind, GroupId, LogId, Membership};
 use quorate_storage::{RowKey, RowKind, ShardStore, StorageError};
@@ -293,6 +296,8 @@ impl StateMachine {
             Action::Prepare(prepare) => command.prepare(&prepare),
             Action::Decide(decide) => command.decide(&decide),
             Action::Resolve(resolve) => command.resolve(&resolve),
+            Action::Steps(steps) => command.steps(&steps),
+            Action::PrepareAndDecide(commit) => command.prepare_and_decide(&commit),
             Action::Lease(change) => command.lease(&change),
             Action::Tick(tick) => command.tick(&tick),
             Action::Etcd(etcd) => command.etcd(&etcd),
@@ -321,6 +326,7 @@ fn check_level(action: &Action, level: u32, index: u64) -> Result<(), ApplyError
         Action::Txn(_) | Action::Prepare(_) | Action::Decide(_) | Action::Resolve(_) => {
             (level >= TXN_LEVEL, "transactions")
         }
+        Action::Steps(_) | Action::PrepareAndDecide(_) => (level >= STEPS_LEVEL, "combined steps"),
         Action::Lease(change) => (level >= command::level_of_lease(change), "leases"),
         Action::Tick(tick) => (level >= command::level_of_tick(tick), "this tick"),
         Action::Import(batch) => (level >= batch.feature_level(), "this import"),

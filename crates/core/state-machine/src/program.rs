@@ -60,6 +60,15 @@ pub struct Evaluation {
     pub writes: Vec<TxnWrite>,
 }
 
+impl Evaluation {
+    /// Returns the evaluation of a program that is refused.
+    #[must_use]
+    pub fn refused(refusal: ProgramRefusal) -> Self {
+        let outcome = ProgramOutcome { applied: false, result: None, refusal: Some(refusal) };
+        Self { outcome, writes: Vec::new() }
+    }
+}
+
 /// Runs a program without changing `source`.
 ///
 /// # Errors
@@ -91,10 +100,7 @@ pub fn evaluate_guarded<S: RowSource>(
                 ProgramOutcome { applied: evaluator.applied, result: Some(result), refusal: None };
             Ok(Evaluation { outcome, writes: evaluator.rows.into_writes() })
         }
-        Err(Halt::Refused(refusal)) => {
-            let outcome = ProgramOutcome { applied: false, result: None, refusal: Some(refusal) };
-            Ok(Evaluation { outcome, writes: Vec::new() })
-        }
+        Err(Halt::Refused(refusal)) => Ok(Evaluation::refused(refusal)),
         Err(Halt::Failed(error)) => Err(error),
     }
 }

@@ -25,6 +25,8 @@ pub enum CommandResponse {
     Prepared,
     /// The attempts of the Resolve hold no intents in this shard.
     Resolved,
+    /// The resolutions of the TxnSteps were applied. These are the responses to its Prepares.
+    Steps(Vec<CommandResponse>),
     /// The only resolution of the Resolve removed the intent of a strict cut.
     CutReleased {
         /// The log time since which that intent was held without interruption.

@@ -6,12 +6,13 @@ use quorate_proto::etcdserverpb::TxnRequest;
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::raft::v1::command_operation::Kind;
-use quorate_proto::raft::v1::{Command, CommandOperation, etcd_command};
+use quorate_proto::raft::v1::{Command, CommandOperation, RunProgram, etcd_command};
 use quorate_proto::span::KeyRange;
 use quorate_raft::{Entry, EntryKind};
 use quorate_storage::{RowKey, RowKind};
 
 use crate::crdt_rows::ledger_key;
+use crate::decisions::decision_key;
 use crate::error::DecodeError;
 use crate::expiry::expiry_key;
 use crate::history::{HistoryState, RevisionBounds};
@@ -105,6 +106,8 @@ pub struct WriteSet {
     /// The keys that it may write. `None` if it treats each key by itself, so that a lost key does
     /// not affect the others.
     pub keys: Option<Vec<KeyRange>>,
+    /// The decision row that it derives from what it reads, for other shards to apply.
+    pub decision: Option<RowKey>,
 }
 
 impl WriteSet {
@@ -118,13 +121,11 @@ impl WriteSet {
                 let keys = written.map(|it| KeyRange::of_key(&it.key)).collect();
                 Self { is_blind: write.operations.iter().all(is_blind), ..listed(keys) }
             }
-            Some(Action::Txn(txn)) => {
-                let locks = txn.program.map(|program| program.lock_set()).unwrap_or_default();
-                let keys = locks.keys.iter().filter(|it| it.exclusive);
-                let ranges = locks.ranges.into_iter().filter(|it| it.deletes);
-                let ranges = ranges.map(|it| KeyRange { start: it.start, end: it.end });
-                listed(keys.map(|it| KeyRange::of_key(&it.key)).chain(ranges).collect())
-            }
+            Some(Action::Txn(txn)) => listed(written_by(txn)),
+            Some(Action::PrepareAndDecide(commit)) => Self {
+                decision: commit.attempt.as_ref().map(decision_key),
+                ..listed(written_by(commit.txn.unwrap_or_default()))
+            },
             Some(Action::Etcd(etcd)) => {
                 let mut keys = Vec::new();
                 if let Some(etcd_command::Action::Txn(txn)) = &etcd.action {
@@ -132,7 +133,7 @@ impl WriteSet {
                 }
                 Self { takes_revision: true, ..listed(keys) }
             }
-            Some(Action::Decide(_) | Action::Resolve(_)) => {
+            Some(Action::Decide(_) | Action::Resolve(_) | Action::Steps(_)) => {
                 Self { is_blind: true, ..Self::default() }
             }
             Some(Action::Import(batch)) => {
@@ -141,6 +142,14 @@ impl WriteSet {
             _ => Self::default(),
         }
     }
+}
+
+fn written_by(txn: RunProgram) -> Vec<KeyRange> {
+    let locks = txn.program.map(|program| program.lock_set()).unwrap_or_default();
+    let keys = locks.keys.iter().filter(|it| it.exclusive);
+    let ranges = locks.ranges.into_iter().filter(|it| it.deletes);
+    let ranges = ranges.map(|it| KeyRange { start: it.start, end: it.end });
+    keys.map(|it| KeyRange::of_key(&it.key)).chain(ranges).collect()
 }
 
 /// Returns the values that a plain write stores.

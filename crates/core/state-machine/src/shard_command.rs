@@ -3,6 +3,7 @@
 //! Every command is checked in the same order: its form, whether it is a duplicate, ownership, the
 //! session's limits, the mode, and last the shard's intents. All checks precede the first change.
 
+mod combined_steps;
 mod crdt;
 mod etcd;
 mod import;

@@ -38,6 +38,8 @@ pub enum ActionSummary {
     Decide,
     /// Removes the intents of finished transactions.
     Resolve,
+    /// Removes and takes the intents of several transactions.
+    Steps,
     /// Grants, renews or ends leases.
     Lease,
     /// Expires keys, forgets decisions, sets the mode and maintains the change history.
@@ -89,7 +91,8 @@ impl CommandSummary {
             Some(Action::Seal(_)) => ActionSummary::Seal,
             Some(Action::Txn(_)) => ActionSummary::Txn,
             Some(Action::Prepare(_)) => ActionSummary::Prepare,
-            Some(Action::Decide(_)) => ActionSummary::Decide,
+            Some(Action::Decide(_) | Action::PrepareAndDecide(_)) => ActionSummary::Decide,
+            Some(Action::Steps(_)) => ActionSummary::Steps,
             Some(Action::Resolve(_)) => ActionSummary::Resolve,
             Some(Action::Lease(_)) => ActionSummary::Lease,
             Some(Action::Tick(_)) => ActionSummary::Tick,

@@ -4,6 +4,7 @@ mod appends;
 mod build;
 mod build_history;
 mod build_txn;
+mod combined_steps;
 mod crdt;
 mod determinism;
 mod etcd;

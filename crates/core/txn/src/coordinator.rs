@@ -3,6 +3,7 @@
 mod abort;
 mod admission;
 mod attempt;
+mod decision;
 mod prepare;
 mod request;
 

@@ -164,7 +164,9 @@ fn propose_tick(node: &Arc<Node>, shard: GroupId, batch: Batch<Bytes>) {
         Ok((replica, _)) => {
             let tick = command::tick(Tick { forget, ..Tick::default() }, 0);
             let proposal = replica.propose(tick, LogTime(0));
-            node.spawn(|_| async move { replies.send(&accepted(shard, proposal).await) });
+            node.spawn(
+                |_| async move { replies.send(&accepted(shard, timed(shard, proposal).await)) },
+            );
         }
         Err(failure) => replies.send(&Err(failure)),
     }

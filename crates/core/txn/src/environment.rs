@@ -80,6 +80,15 @@ pub trait Replica: Send + Sync {
     /// The clocks of a majority of the voters are not known.
     fn deadline_clock_ms(&self) -> Result<u64, Failure>;
 
+    /// Returns whether Resolves and Prepares may be proposed in one entry.
+    fn shares_entries(&self) -> bool;
+
+    /// Waits until memory and disk have room for a Prepare, as `Data.PrepareShard` does.
+    fn wait_for_room<'a>(
+        &'a self,
+        request: &'a PrepareShardRequest,
+    ) -> BoxFuture<'a, Result<(), Failure>>;
+
     /// Proposes a command once, stamped above `after`. It is queued before this returns, so that
     /// commands keep their order. A failure means that it will never apply, unless its outcome is
     /// unknown.

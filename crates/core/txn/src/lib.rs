@@ -12,8 +12,9 @@
 //! | `coordinator` | Attempts: Prepare everywhere, evaluate, Decide |
 //! | `turns` | Queueing conflicting transactions before their first attempt |
 //! | `participant` | Prepare in one shard |
+//! | `proposer` | Proposing the Prepares and Resolves of a shard together |
 //! | `wait_queue`, `locks` | Who waits for whom, and who gives way |
-//! | `delivery`, `resolver` | Sending Resolve to the participants, and proposing it there |
+//! | `delivery` | Sending Resolve to the participants |
 //! | `recovery` | Finishing the work of a lost coordinator |
 //! | `barrier` | Ranking and releasing the intent of a strict cut |
 //! | `batch`, `routing`, `ceiling` | Batching, finding participants, bounding log time |
@@ -28,9 +29,9 @@ mod event;
 mod locks;
 mod node;
 mod participant;
+mod proposer;
 mod protocol;
 mod recovery;
-mod resolver;
 mod routing;
 mod turns;
 mod wait_queue;

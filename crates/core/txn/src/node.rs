@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use crate::batch::Batches;
 use crate::environment::{Applied, Environment, Replica};
+use crate::proposer::Step;
 use crate::wait_queue::WaitQueues;
 
 /// The time limit of an RPC, and of any proposal but Decide.
@@ -33,10 +34,7 @@ const RANGE_PREPARES_MAX: usize = 128;
 const RECENT_ABORTS_MAX: usize = 4_096;
 
 /// A shard and the id of an attempt.
-type ShardAttempt = (GroupId, Bytes);
-
-/// A resolution, and its claim in [`Node::releasing`] unless it is a repetition.
-pub(crate) type QueuedResolution = (Resolution, Option<Claim<ShardAttempt>>);
+pub(crate) type ShardAttempt = (GroupId, Bytes);
 
 pub(crate) struct Node {
     pub env: Arc<dyn Environment>,
@@ -56,9 +54,11 @@ pub(crate) struct Node {
     pub sweeping: Claims<GroupId>,
     /// The shards with a Resolve that is proposed and not applied.
     pub resolving: Claims<GroupId>,
+    /// The shards whose Prepares a task is about to propose.
+    pub flushing: Claims<GroupId>,
     pub range_prepares: Semaphore,
     pub to_send: Batches<Resolution>,
-    pub to_propose: Batches<QueuedResolution>,
+    pub to_propose: Batches<Step>,
     pub to_forget: Batches<Bytes>,
 }
 
@@ -74,6 +74,7 @@ impl Node {
             recovering: Claims::default(),
             sweeping: Claims::default(),
             resolving: Claims::default(),
+            flushing: Claims::default(),
             range_prepares: Semaphore::new(RANGE_PREPARES_MAX),
             to_send: Batches::new(),
             to_propose: Batches::new(),
@@ -176,12 +177,9 @@ pub(crate) async fn timed<T>(
     timeout(CALL_TIMEOUT, call).await.unwrap_or_else(late)
 }
 
-/// Waits until a proposal is applied without being rejected.
-pub(crate) async fn accepted(
-    shard: GroupId,
-    proposal: impl Future<Output = Result<Applied, Failure>>,
-) -> Result<(), Failure> {
-    match timed(shard, proposal).await?.response {
+/// Checks that a proposal was applied without being rejected.
+pub(crate) fn accepted(shard: GroupId, applied: Result<Applied, Failure>) -> Result<(), Failure> {
+    match applied?.response {
         CommandResponse::Rejected(rejection) => Err(rejected(shard, &rejection)),
         _ => Ok(()),
     }

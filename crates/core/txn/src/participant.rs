@@ -10,13 +10,13 @@ use quorate_proto::raft::v1::{
 };
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
-use quorate_state_machine::{CommandResponse, LogTime, Rejection, command};
+use quorate_state_machine::{CommandResponse, LogTime, Rejection};
 use tokio::time::{Instant, timeout};
 
 use crate::environment::{Applied, Replica};
-use crate::node::{Node, rejected, timed};
+use crate::node::{Node, rejected};
 use crate::wait_queue::PrepareTicket;
-use crate::{ceiling, resolver};
+use crate::{ceiling, proposer};
 
 /// How long a Prepare waits for keys. It leaves time to commit before the coordinator gives up.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -29,17 +29,17 @@ pub(crate) async fn prepare(
     node: &Arc<Node>,
     request: PrepareShardRequest,
 ) -> Result<Vote, Failure> {
-    let PrepareShardRequest { shard, prepare, after, holds_nothing, may_write, .. } = request;
-    let Some(Prepare { attempt: Some(attempt), locks: Some(locks) }) = prepare else {
-        return Err(Failure::of(Reason::BadRequest, "a Prepare needs an attempt and locks"));
-    };
-    let (replica, _) = node.leader(GroupId(shard))?;
-    let (locks, deadline) = (Arc::new(locks), Instant::now() + WAIT_MAX);
-    ceiling::reach(&*replica, LogTime(after)).await?;
-    let overdue = if may_write { replica.find_overdue(locks.clone()).await? } else { Vec::new() };
-    Participant { node, replica, shard: GroupId(shard), attempt, locks, holds_nothing, deadline }
-        .vote(LogTime(after), &overdue)
-        .await
+    Participant::new(node, request).await?.vote().await
+}
+
+/// Keeps other Prepares from the keys for as long as the ticket lasts, without a log entry. Returns
+/// `None` if the attempt must give way. Apply checks again that the keys are free.
+pub(crate) async fn reserve(
+    node: &Arc<Node>,
+    request: PrepareShardRequest,
+) -> Result<Option<PrepareTicket>, Failure> {
+    node.leader(GroupId(request.shard))?.0.wait_for_room(&request).await?;
+    Ok(Participant::new(node, request).await?.acquire(None).await?.ok())
 }
 
 struct Participant<'a> {
@@ -50,25 +50,37 @@ struct Participant<'a> {
     locks: Arc<LockSet>,
     holds_nothing: bool,
     deadline: Instant,
+    after: LogTime,
+    overdue: Vec<Bytes>,
 }
 
-impl Participant<'_> {
-    async fn vote(&self, after: LogTime, overdue: &[Bytes]) -> Result<Vote, Failure> {
+impl<'a> Participant<'a> {
+    async fn new(node: &'a Arc<Node>, request: PrepareShardRequest) -> Result<Self, Failure> {
+        let PrepareShardRequest { shard, prepare, after, holds_nothing, may_write, .. } = request;
+        let Some(Prepare { attempt: Some(attempt), locks: Some(locks) }) = prepare else {
+            return Err(Failure::of(Reason::BadRequest, "a Prepare needs an attempt and locks"));
+        };
+        let (shard, after) = (GroupId(shard), LogTime(after));
+        let (replica, _) = node.leader(shard)?;
+        let (locks, deadline) = (Arc::new(locks), Instant::now() + WAIT_MAX);
+        ceiling::reach(&*replica, after).await?;
+        let overdue =
+            if may_write { replica.find_overdue(locks.clone()).await? } else { Vec::new() };
+        Ok(Self { node, replica, shard, attempt, locks, holds_nothing, deadline, after, overdue })
+    }
+
+    async fn vote(&self) -> Result<Vote, Failure> {
         let mut rejected_for = None;
         loop {
-            let ticket = self.node.waits.enter_prepare(self.shard, &self.attempt, &self.locks);
-            if let Some(conflict) = self.wait_or_die(&ticket, rejected_for.as_ref()).await? {
-                return Ok(Vote::Conflict(conflict));
-            }
-            resolver::flush_idle(self.node);
-            // Once the intents are held, the keys can no longer expire.
-            self.replica.expire(overdue);
+            let ticket = match self.acquire(rejected_for.as_ref()).await? {
+                Ok(ticket) => ticket,
+                Err(conflict) => return Ok(Vote::Conflict(conflict)),
+            };
             let prepare = Prepare {
                 attempt: Some(self.attempt.clone()),
                 locks: Some(LockSet::clone(&self.locks)),
             };
-            let proposal = self.replica.propose(command::prepare(prepare), after);
-            let applied = timed(self.shard, proposal).await?;
+            let applied = proposer::prepare(self.node, self.shard, prepare, self.after).await?;
             drop(ticket);
             let CommandResponse::Rejected(rejection) = applied.response else {
                 return self.read(&applied).await;
@@ -88,6 +100,20 @@ impl Participant<'_> {
         }
     }
 
+    /// Returns the ticket of a Prepare that may be proposed, or what it must give way to.
+    async fn acquire(
+        &self,
+        rejected_for: Option<&Bytes>,
+    ) -> Result<Result<PrepareTicket, PrepareConflict>, Failure> {
+        let ticket = self.node.waits.enter_prepare(self.shard, &self.attempt, &self.locks);
+        if let Some(conflict) = self.wait_or_die(&ticket, rejected_for).await? {
+            return Ok(Err(conflict));
+        }
+        // Once the intents are held, the keys can no longer expire.
+        self.replica.expire(&self.overdue);
+        Ok(Ok(ticket))
+    }
+
     /// Waits until the Prepare can be proposed, or returns what it must give way to. An attempt
     /// that may hold intents never waits for an older request, so waits cannot form a cycle.
     async fn wait_or_die(
@@ -97,12 +123,9 @@ impl Participant<'_> {
     ) -> Result<Option<PrepareConflict>, Failure> {
         let Self { node, shard, attempt, .. } = self;
         loop {
-            let mut follows_release = false;
+            // A release only has to precede the Prepare in the log, which saves a commit.
             let is_released = |id: &Bytes| {
-                let is_released =
-                    Some(id) != rejected_for && node.releasing.contains(&(*shard, id.clone()));
-                follows_release |= is_released;
-                is_released
+                Some(id) != rejected_for && node.releasing.contains(&(*shard, id.clone()))
             };
             let holders = || self.replica.watermark().lock_conflicts(&self.locks, &attempt.id);
             let turn = ticket.take_turn(attempt, node.env.now_us(), holders, is_released);
@@ -110,13 +133,7 @@ impl Participant<'_> {
             if node.aborted.lock().contains(&attempt.id) {
                 return Ok(Some(PrepareConflict::default()));
             }
-            let Err(blocked) = turn else {
-                // The release only has to precede the Prepare in the log, which saves a commit.
-                if follows_release {
-                    resolver::flush(node, *shard);
-                }
-                return Ok(None);
-            };
+            let Err(blocked) = turn else { return Ok(None) };
             let dies = blocked.by_older && !self.holds_nothing;
             if dies || Instant::now() >= self.deadline {
                 return Ok(Some(blocked.conflict));

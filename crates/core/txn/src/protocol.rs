@@ -14,7 +14,7 @@ use crate::coordinator::{self, Committed, Transaction};
 use crate::environment::Environment;
 use crate::node::Node;
 use crate::wait_queue::WaitQueues;
-use crate::{barrier, participant, recovery, resolver};
+use crate::{barrier, participant, proposer, recovery};
 
 /// The commit protocol on one node. All of its futures may be dropped at any time.
 #[derive(Clone)]
@@ -51,7 +51,7 @@ impl Protocol {
     /// Handles `Data.ResolveShard`.
     pub async fn resolve_shard(&self, request: ResolveShardRequest) -> ResolveShardResponse {
         let resolutions = request.resolve.unwrap_or_default().resolutions;
-        let result = resolver::resolve(&self.0, GroupId(request.shard), resolutions).await;
+        let result = proposer::resolve(&self.0, GroupId(request.shard), resolutions).await;
         ResolveShardResponse { failure: result.err() }
     }
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::event::Event;
 use crate::node::{Node, timed};
-use crate::{barrier, delivery, resolver, routing};
+use crate::{barrier, delivery, proposer, routing};
 
 /// How long a leader watches an intent before it asks for the outcome.
 const RECOVERY_AGE: Duration = Duration::from_millis(200);
@@ -105,7 +105,7 @@ async fn recover(node: &Arc<Node>, shard: GroupId, attempt: TxnAttempt) -> Resul
     if attempt.anchor.is_empty() {
         // A strict cut has no outcome.
         let abort = Resolution { id: attempt.id, ..Resolution::default() };
-        return resolver::resolve(node, shard, vec![abort]).await.map(|()| true);
+        return proposer::resolve(node, shard, vec![abort]).await.map(|()| true);
     }
     let Some(mut resolution) = find_outcome(node, attempt).await? else { return Ok(false) };
     node.env.observe(Event::OutcomeLearned { committed: resolution.commit_time != 0 });
@@ -113,7 +113,7 @@ async fn recover(node: &Arc<Node>, shard: GroupId, attempt: TxnAttempt) -> Resul
     let span = replica.ownership().span;
     drop(replica);
     resolution.writes.retain(|write| span.contains(&write.key));
-    resolver::resolve(node, shard, vec![resolution]).await.map(|()| true)
+    proposer::resolve(node, shard, vec![resolution]).await.map(|()| true)
 }
 
 async fn find_outcome(node: &Node, attempt: TxnAttempt) -> Result<Option<Resolution>, Failure> {

@@ -117,6 +117,7 @@ enum PrepareState {
     New,
     BehindEntry(Position),
     BehindHolder(Bytes),
+    /// It is on its way through the log, or has reserved its keys for a later entry.
     Proposed,
 }
 
@@ -254,7 +255,7 @@ impl PrepareTicket {
         attempt: &TxnAttempt,
         now_us: u64,
         holders: impl FnOnce() -> Vec<Conflict>,
-        mut is_released: impl FnMut(&Bytes) -> bool,
+        is_released: impl Fn(&Bytes) -> bool,
     ) -> Result<(), Blocked> {
         let WaitTicket { queues, position } = &self.ticket;
         let mut entries = queues.entries.lock();

@@ -178,7 +178,7 @@ pub fn propose(
     after: LogTime,
 ) -> impl Future<Output = Result<Applied, Failure>> + Send + use<> {
     let ack = match &command.action {
-        Some(Action::Prepare(_)) => AckPolicy::Barrier,
+        Some(Action::Prepare(_) | Action::Steps(_)) => AckPolicy::Barrier,
         Some(Action::Tick(tick)) if tick.mode.is_some() => AckPolicy::Barrier,
         _ => AckPolicy::Quorum,
     };

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prost::Message;
+use quorate_admission::WriteRoom;
 use quorate_bugs::{CrashPoint, crash_point};
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
@@ -54,24 +55,30 @@ impl DataContext {
         shard.is_some_and(|shard| shard.leadership().is_leader)
     }
 
-    /// Prepares a local shard, if memory and disk have room. This is the participant's last chance
-    /// to refuse. Quotas cover a whole keyspace, so the store has checked them at the anchor.
+    /// Prepares a local shard, if memory and disk have room.
     pub async fn prepare(&self, request: PrepareShardRequest) -> PrepareShardResponse {
-        let (shard, bytes) = (GroupId(request.shard), request.encoded_len() as u64);
+        let shard = GroupId(request.shard);
         if !self.leads(shard) {
             return self.protocol.prepare_shard(request).await;
         }
-        let room = match self.node_ctx.check_disks(shard, !request.stores_values) {
-            Ok(()) => self.node_ctx.wait_for_room(shard, bytes, Instant::now() + ROOM_WAIT).await,
-            Err(failure) => Err(failure),
-        };
-        match room {
+        match wait_for_room(&self.node_ctx, &request).await {
             Ok(_room) => self.protocol.prepare_shard(request).await,
             Err(failure) => PrepareShardResponse {
                 result: Some(Vote::Failure(Failure { shard: shard.0, ..failure })),
             },
         }
     }
+}
+
+/// This is the participant's last chance to refuse. Quotas cover a whole keyspace, so the store has
+/// checked them at the anchor.
+pub(crate) async fn wait_for_room<'a>(
+    node_ctx: &'a NodeContext,
+    request: &PrepareShardRequest,
+) -> Result<WriteRoom<'a>, Failure> {
+    let (shard, bytes) = (GroupId(request.shard), request.encoded_len() as u64);
+    node_ctx.check_disks(shard, !request.stores_values)?;
+    node_ctx.wait_for_room(shard, bytes, Instant::now() + ROOM_WAIT).await
 }
 
 struct NodeEnvironment {

@@ -10,8 +10,9 @@ use futures::future::BoxFuture;
 use quorate_admission::Budget;
 use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::command::Action;
-use quorate_proto::raft::v1::{Command, LockSet, ProgramRefusal};
+use quorate_proto::raft::v1::{Command, LockSet, PrepareShardRequest, ProgramRefusal};
 use quorate_proto::v1::{Failure, Reason, ScanRow};
+use quorate_proto::version::STEPS_LEVEL;
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
 use quorate_router::led::{self, failure};
@@ -20,10 +21,12 @@ use quorate_router::read::{from_disk, read_failure};
 use quorate_router::{overdue, time};
 use quorate_state_machine::program::read_locked;
 use quorate_state_machine::{
-    ApplyError, LogTime, Ownership, Record, UserRows, Watermark, cached_record,
+    ApplyError, LogTime, Ownership, Record, UserRows, Watermark, cached_record, command,
 };
 use quorate_storage::{RowKey, RowKind};
 use quorate_txn::{Applied, Replica};
+
+use crate::environment::wait_for_room;
 
 /// The number of keys up to which a Prepare reads cached rows without changing threads.
 const INLINE_KEYS_MAX: usize = 64;
@@ -87,6 +90,19 @@ impl Replica for LocalReplica {
         Ok(clocks.ok_or_else(|| failure(Reason::NoQuorum, self.shard.group, cause))?.ttl_from_ms)
     }
 
+    fn shares_entries(&self) -> bool {
+        // A test that holds back Resolves lets Prepares pass.
+        self.node_ctx.map.get().is_some_and(|map| map.cluster_version() >= STEPS_LEVEL)
+            && !quorate_bugs::is_held("Resolve")
+    }
+
+    fn wait_for_room<'a>(
+        &'a self,
+        request: &'a PrepareShardRequest,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async { wait_for_room(&self.node_ctx, request).await.map(drop) })
+    }
+
     fn propose(
         &self,
         command: Command,
@@ -95,9 +111,8 @@ impl Replica for LocalReplica {
         if is_held(&command) {
             return propose_when_released(self.clone(), command, after).boxed();
         }
-        if let Some(Action::Prepare(prepare)) = &command.action
-            && let Some(lock) = prepare.locks.as_ref().and_then(|locks| locks.keys.first())
-        {
+        let prepares = command.action.iter().flat_map(command::prepares);
+        for lock in prepares.filter_map(|prepare| prepare.locks.as_ref()?.keys.first()) {
             self.shard.stats.accesses.record(&lock.key);
         }
         led::propose(&self.node_ctx, &self.shard, command, after).boxed()
@@ -139,7 +154,7 @@ impl Replica for LocalReplica {
 
 fn is_held(command: &Command) -> bool {
     match command.action {
-        Some(Action::Decide(_)) => quorate_bugs::is_held("Decide"),
+        Some(Action::Decide(_) | Action::PrepareAndDecide(_)) => quorate_bugs::is_held("Decide"),
         Some(Action::Resolve(_)) => quorate_bugs::is_held("Resolve"),
         _ => false,
     }

@@ -110,11 +110,7 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
             this.check_may_commit(attempt, LogTime(decide.not_after))?;
             let commit_time = this.position.log_time;
             this.resolve_attempt(&attempt.id, commit_time, &decide.writes)?;
-            let (mut locks, mut writes) = (locks.clone(), decide.writes.clone());
-            locks.keys.retain(|lock| !this.ownership.span.contains(&lock.key));
-            writes.retain(|write| !this.ownership.span.contains(&write.key));
-            let decision = Decision { attempt: attempt.clone(), commit_time, locks, writes };
-            this.state.decisions.store(decision, this.rows)?;
+            this.store_decision(attempt, locks.clone(), decide.writes.clone())?;
             Ok(this.outcome_of(decide, commit_time))
         })
     }
@@ -186,7 +182,25 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         Ok(())
     }
 
-    fn check_may_commit(&self, attempt: &TxnAttempt, not_after: LogTime) -> Result<(), Rejection> {
+    /// Records that this entry commits an attempt, with what remains for the other shards.
+    pub(super) fn store_decision(
+        &mut self,
+        attempt: &TxnAttempt,
+        mut locks: LockSet,
+        mut writes: Vec<TxnWrite>,
+    ) -> Result<(), ApplyError> {
+        locks.keys.retain(|lock| !self.ownership.span.contains(&lock.key));
+        writes.retain(|write| !self.ownership.span.contains(&write.key));
+        let commit_time = self.position.log_time;
+        let decision = Decision { attempt: attempt.clone(), commit_time, locks, writes };
+        self.state.decisions.store(decision, self.rows)
+    }
+
+    pub(super) fn check_may_commit(
+        &self,
+        attempt: &TxnAttempt,
+        not_after: LogTime,
+    ) -> Result<(), Rejection> {
         let EntryPosition { term, log_time, .. } = self.position;
         let shard = self.ownership.shard;
         // Recovery aborts an undecided attempt as soon as it sees a later term or shard.
@@ -231,7 +245,11 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
         Ok(())
     }
 
-    fn apply_write(&mut self, write: &TxnWrite, commit_time: LogTime) -> Result<(), ApplyError> {
+    pub(super) fn apply_write(
+        &mut self,
+        write: &TxnWrite,
+        commit_time: LogTime,
+    ) -> Result<(), ApplyError> {
         let key = RowKey::new(RowKind::User, self.ownership.span.keyspace(), &write.key);
         let current = self.rows.get(&key)?.map(Record::decode).transpose()?;
         let written = Change {
@@ -255,6 +273,6 @@ impl<R: RowTransaction> ShardCommand<'_, R> {
     }
 }
 
-fn has_exclusive(locks: &LockSet) -> bool {
+pub(super) fn has_exclusive(locks: &LockSet) -> bool {
     locks.keys.iter().any(|key| key.exclusive) || locks.ranges.iter().any(|range| range.deletes)
 }

@@ -9,8 +9,8 @@ use quorate_proto::limits::{
 };
 use quorate_proto::program::Step;
 use quorate_proto::raft::v1::{
-    Decide, ImportBatch, LeaseChange, LockSet, Prepare, Resolve, RunProgram, Tick, TxnAttempt,
-    TxnWrite,
+    Decide, ImportBatch, LeaseChange, LockSet, Prepare, PrepareAndDecide, Resolve, RunProgram,
+    Tick, TxnAttempt, TxnWrite,
 };
 use quorate_proto::span::is_before;
 use quorate_proto::v1::{CrdtType, KeyspaceMode, LeaseRow, Program};
@@ -70,6 +70,18 @@ pub(super) fn decide(decide: &Decide) -> Result<(&TxnAttempt, &LockSet), Rejecti
     };
     require(decide.writes.iter().all(is_locked), "it writes a key without an exclusive lock")?;
     Ok((attempt(decide.attempt.as_ref(), true)?, locks))
+}
+
+/// Returns the attempt, the program with its guards, and the lock set.
+pub(super) fn prepare_and_decide(
+    commit: &PrepareAndDecide,
+) -> Result<(&TxnAttempt, &RunProgram, &Program, LockSet), Rejection> {
+    fits_in_row(commit, "bytes in its decision")?;
+    let run = commit.txn.as_ref().ok_or_else(|| Rejection::malformed("it has no program"))?;
+    let (program, locks) = txn(run)?;
+    require(locks.ranges.is_empty(), "it locks ranges")?;
+    commit.rows.iter().try_for_each(|row| value(&row.value))?;
+    Ok((attempt(commit.attempt.as_ref(), true)?, run, program, locks))
 }
 
 pub(super) fn resolve(resolve: &Resolve) -> Result<(), Rejection> {

@@ -5,33 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
-use quorate_proto::limits::{CROSS_SHARD_WRITES_MAX, REQUEST_BYTES_MAX};
-use quorate_proto::program::PENDING_TIME;
-use quorate_proto::raft::v1::{
-    Command, Decide, LockSet, ProgramOutcome, ProgramRefusal, RefusalCause, Tick, TxnAttempt,
-};
+use quorate_proto::raft::v1::{ProgramRefusal, Tick, TxnAttempt};
 use quorate_proto::v1::{Failure, Outcome, ProgramResult, Reason};
 use quorate_raft::GroupId;
-use quorate_state_machine::program::{
-    CommitStamp, Evaluation, collect_rows, digest, evaluate_guarded,
-};
 use quorate_state_machine::{CommandResponse, LogTime, Rejection, command};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::abort::{Abort, unknown};
+use super::decision::{self, Decision, Draft};
 use super::prepare::Prepares;
 use super::request::{Committed, Request, Transaction};
 use crate::environment::{Applied, Replica};
 use crate::event::{AbortCause, Event};
 use crate::node::{CALL_TIMEOUT, Node, rejected, shard_failure, timed};
-use crate::{ceiling, delivery, routing};
+use crate::{ceiling, delivery, proposer, routing};
 
 /// How far the commit time may exceed a participant's ceiling, which rises while the attempt runs.
 const CEILING_MARGIN_MS: u64 = 5_000;
-
-/// The size limit of a Decide. A log entry has 32 KiB more, which leaves room for the session.
-const DECISION_BYTES_MAX: usize = REQUEST_BYTES_MAX + (32 << 10);
 
 /// How often an attempt whose Decide has an unknown outcome tries to settle it.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -76,7 +66,10 @@ impl<'a> Attempt<'a> {
         refusal: Option<ProgramRefusal>,
     ) -> Result<Answer, Abort> {
         let result = match refusal {
-            Some(refusal) => self.decide(LockSet::default(), refused(refusal), LogTime(0)).await,
+            Some(refusal) => {
+                let decision = self.draft(LogTime(0)).refuse(refusal);
+                self.decide(decision).await
+            }
             None => self.commit(previous).await,
         };
         self.node.running.lock().remove(&self.identity.id);
@@ -100,8 +93,26 @@ impl<'a> Attempt<'a> {
             }
         };
         self.node.env.observe(Event::Prepared);
-        let evaluation = self.evaluate().map_err(|failure| Abort::failed(shard, failure))?;
-        self.decide(LockSet::clone(&self.request.locks), evaluation, not_after).await
+        let clock_ms = match self.request.txn.program.has_ttl() {
+            true => self.replica.deadline_clock_ms().map_err(|it| Abort::failed(shard, it))?,
+            false => 0,
+        };
+        let (rows, draft) = (take(&mut self.prepares.rows), self.draft(not_after));
+        let decision = match self.prepares.reserved {
+            Some(_) => draft.evaluate_at_apply(rows, clock_ms),
+            None => draft.evaluate(rows, clock_ms),
+        };
+        self.decide(decision).await
+    }
+
+    fn draft(&self, not_after: LogTime) -> Draft<'_> {
+        Draft {
+            request: self.request,
+            attempt: self.identity.clone(),
+            cluster_version: self.node.env.map().cluster_version(),
+            not_after,
+            prepared: self.prepares.indexes.clone(),
+        }
     }
 
     /// Takes all intents, and returns the latest commit time that the participants accept.
@@ -110,7 +121,11 @@ impl<'a> Attempt<'a> {
         let failed = |failure| Abort::failed(shard, failure);
         let (map, locks, started) = (self.node.env.map(), &self.request.locks, Instant::now());
         let parts = routing::participants(&map, keyspace, locks).map_err(failed)?;
-        self.prepares.run(parts, obstacle, self.request).await?;
+        let reserves = decision::may_evaluate_at_apply(self.request, map.cluster_version());
+        self.prepares.run(parts, obstacle, reserves, self.request).await?;
+        if self.prepares.row_bytes > decision::LOGGED_ROW_BYTES_MAX {
+            self.prepares.prepare_reserved().await?;
+        }
         if routing::may_omit_shards(&map, keyspace, locks) {
             let map = timed(GroupId::META, self.node.env.current_map())
                 .await
@@ -122,7 +137,8 @@ impl<'a> Attempt<'a> {
         }
 
         // Apply checks the bound too, but even a rejected entry would advance the log time.
-        let Prepares { latest, least_ceiling, .. } = self.prepares;
+        let latest = self.prepares.latest.max(self.replica.watermark().log_time);
+        let least_ceiling = self.prepares.least_ceiling.min(self.replica.ceiling());
         let not_after = LogTime::from_millis(least_ceiling.millis() + CEILING_MARGIN_MS);
         if latest >= not_after {
             let failure = ceiling::time_ahead(latest, least_ceiling);
@@ -137,34 +153,18 @@ impl<'a> Attempt<'a> {
         Ok(not_after)
     }
 
-    fn evaluate(&mut self) -> Result<Evaluation, Failure> {
-        let Transaction { program, guards, .. } = &self.request.txn;
-        let clock_ms = if program.has_ttl() { self.replica.deadline_clock_ms()? } else { 0 };
-        let level = self.node.env.map().cluster_version();
-        let stamp = CommitStamp { revision: 0, log_time: PENDING_TIME, clock_ms, level };
-        let mut rows = collect_rows(take(&mut self.prepares.rows));
-        let Ok(evaluation) = evaluate_guarded(program, guards, &mut rows, stamp);
-        if evaluation.writes.len() > CROSS_SHARD_WRITES_MAX {
-            return Ok(refused(ProgramRefusal::of(
-                RefusalCause::WrittenKeys,
-                CROSS_SHARD_WRITES_MAX,
-            )));
-        }
-        Ok(evaluation)
-    }
-
     /// Proposes Decide. A program that writes nothing needs it too, as the proof that its intents
     /// were all held at one instant.
-    async fn decide(
-        &mut self,
-        locks: LockSet,
-        evaluation: Evaluation,
-        not_after: LogTime,
-    ) -> Result<Answer, Abort> {
+    async fn decide(&mut self, Decision { command, result }: Decision) -> Result<Answer, Abort> {
         let Transaction { shard, deadline, .. } = self.request.txn;
-        let (command, result) = self.decide_command(locks, evaluation, not_after);
         let (node, id) = (self.node, &self.identity.id);
+        let reserved = self.prepares.reserved.take();
+        if reserved.is_some() {
+            // The previous holders of the keys must be released ahead of this entry.
+            proposer::flush(node, shard);
+        }
         let mut proposal = self.replica.propose(command, self.prepares.latest);
+        drop(reserved);
         let releasing = node.releasing.claim((shard, id.clone()));
         node.waits.wake_for(shard, id);
         delivery::forget_if_due(node, shard);
@@ -191,52 +191,10 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Returns the Decide, and the result with the values that Decide omits.
-    fn decide_command(
-        &mut self,
-        locks: LockSet,
-        evaluation: Evaluation,
-        not_after: LogTime,
-    ) -> (Command, Option<ProgramResult>) {
-        let Transaction { keyspace, program, guards, session, principal, .. } = &self.request.txn;
-        let Evaluation { mut outcome, writes } = evaluation;
-        let mut result = outcome.result.clone();
-        if let Some(cached) = &mut outcome.result {
-            match session {
-                Some(_) => cached.trim_for_cache(self.node.env.map().cluster_version()),
-                None => cached.omit_values(),
-            }
-        }
-        let content_digest = match session {
-            Some(_) => digest(*keyspace, program, guards.fence.as_ref(), principal.as_ref()),
-            None => Bytes::new(),
-        };
-        let mut decide = Decide {
-            attempt: Some(self.identity.clone()),
-            locks: Some(locks),
-            writes,
-            outcome: Some(outcome),
-            content_digest,
-            not_after: not_after.0,
-            prepared: take(&mut self.prepares.indexes),
-        };
-        if decide.encoded_len() > DECISION_BYTES_MAX {
-            let refusal = ProgramRefusal::of(RefusalCause::DecisionBytes, DECISION_BYTES_MAX);
-            decide.writes.clear();
-            decide.outcome = Some(refused(refusal).outcome);
-            result = None;
-        }
-        let mut command = command::decide(decide, session.clone());
-        if let Some(principal) = principal {
-            command::set_principal(&mut command, principal);
-        }
-        (command, result)
-    }
-
     fn interpret(
         &self,
         applied: Applied,
-        mut result: Option<ProgramResult>,
+        result: Option<ProgramResult>,
     ) -> Result<Committed, Abort> {
         let shard = GroupId(self.identity.coordinator_shard);
         let Applied { index, term, mut response, .. } = applied;
@@ -247,12 +205,16 @@ impl<'a> Attempt<'a> {
             CommandResponse::Transaction(decided) => {
                 self.node.env.observe(Event::Decided);
                 delivery::start(self.node, shard, &self.identity.id);
-                if let Some(result) = &mut result {
+                if let Some(mut result) = result {
                     result.set_commit_time(decided.log_time.0);
+                    decided.outcome.result = Some(result);
                 }
-                decided.outcome.result = result;
                 let prepared = decided.prepared.clone();
                 return Ok(Committed { index, term, response, prepared });
+            }
+            // An earlier leader proposed the holder, or its release has not happened after all.
+            CommandResponse::Rejected(Rejection::KeyLocked(_)) => {
+                return Err(Abort::contended(shard));
             }
             // The times were acceptable before, so Decide was probably just delayed.
             CommandResponse::Rejected(rejection @ Rejection::TimeAhead { .. }) => {
@@ -285,9 +247,4 @@ async fn settle(node: &Node, replica: &dyn Replica, attempt: &TxnAttempt) {
         }
         sleep(SETTLE_INTERVAL).await;
     }
-}
-
-fn refused(refusal: ProgramRefusal) -> Evaluation {
-    let outcome = ProgramOutcome { applied: false, result: None, refusal: Some(refusal) };
-    Evaluation { outcome, writes: Vec::new() }
 }

@@ -1,6 +1,7 @@
 //! The first phase of an attempt: lock and read in every participant.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +20,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::abort::Abort;
 use super::request::Request;
-use crate::delivery;
 use crate::event::Event;
 use crate::node::{Node, shard_failure, timed};
+use crate::wait_queue::PrepareTicket;
+use crate::{delivery, participant};
 
 /// The number of concurrent Prepares of one attempt, which bounds the rows in transit.
 const CALLS_MAX: usize = 64;
@@ -42,7 +44,9 @@ pub(super) struct Prepares<'a> {
     calls: FuturesUnordered<BoxFuture<'static, (GroupId, Vote)>>,
     /// The shards that may hold intents.
     asked: BTreeSet<GroupId>,
-    row_bytes: usize,
+    /// The keys of the coordinator's shard, if they are reserved instead of prepared.
+    pub reserved: Option<(LockSet, PrepareTicket)>,
+    pub row_bytes: usize,
     pub rows: Vec<ScanRow>,
     pub indexes: Vec<SessionTokenPart>,
     /// The time that the commit time must exceed.
@@ -61,6 +65,7 @@ impl<'a> Prepares<'a> {
             may_write: request.may_write,
             calls: FuturesUnordered::new(),
             asked: BTreeSet::new(),
+            reserved: None,
             row_bytes: 0,
             rows: Vec::new(),
             indexes: Vec::new(),
@@ -70,11 +75,13 @@ impl<'a> Prepares<'a> {
     }
 
     /// Prepares all `parts` in parallel. The `obstacle`, which ended the previous attempt, goes
-    /// first and alone, so that the attempt can wait there without blocking anyone elsewhere.
+    /// first and alone, so that the attempt can wait there without blocking anyone elsewhere. If it
+    /// `reserves`, the coordinator's shard follows, and logs nothing.
     pub async fn run(
         &mut self,
         mut parts: BTreeMap<GroupId, LockSet>,
         obstacle: Option<GroupId>,
+        reserves: bool,
         request: &Request,
     ) -> Result<(), Abort> {
         let has_ranges = parts.values().any(|locks| !locks.ranges.is_empty());
@@ -85,8 +92,13 @@ impl<'a> Prepares<'a> {
         } else {
             None
         };
+        let own = reserves.then(|| parts.remove(&request.txn.shard)).flatten();
         if let Some((shard, locks)) = obstacle.and_then(|shard| parts.remove_entry(&shard)) {
-            self.pass_obstacle(shard, locks, request).await?;
+            self.send(shard, locks.clone(), true);
+            wait_alone(request, &locks, self.receive_until(0)).await?;
+        }
+        if let Some(locks) = own {
+            self.reserve(locks, request).await?;
         }
         for (shard, locks) in parts {
             self.receive_until(width - 1).await?;
@@ -95,37 +107,38 @@ impl<'a> Prepares<'a> {
         self.receive_until(0).await
     }
 
-    /// Prepares one shard alone. If the transaction is held up for long, those that need only its
-    /// other keys go ahead meanwhile.
-    async fn pass_obstacle(
-        &mut self,
-        shard: GroupId,
-        locks: LockSet,
-        request: &Request,
-    ) -> Result<(), Abort> {
-        self.send(shard, locks.clone(), true);
-        let until = request.started + FULL_TURN;
-        if Instant::now() < until
-            && let Ok(result) = timeout_at(until, self.receive_until(0)).await
-        {
-            return result;
-        }
-        request.keep_turn_for(Arc::new(locks));
-        self.receive_until(0).await?;
-        request.keep_turn_for(request.locks.clone());
+    async fn reserve(&mut self, locks: LockSet, request: &Request) -> Result<(), Abort> {
+        let (node, shard) = (self.node, request.txn.shard);
+        let prepare = self.request(shard, locks.clone(), self.asked.is_empty());
+        let reserved = async {
+            let ticket = participant::reserve(node, prepare).await;
+            ticket.map_err(|it| Abort::failed(shard, it))?.ok_or_else(|| Abort::contended(shard))
+        };
+        let ticket = wait_alone(request, &locks, reserved).await?;
+        self.reserved = Some((locks, ticket));
         Ok(())
     }
 
-    fn send(&mut self, shard: GroupId, locks: LockSet, holds_nothing: bool) {
-        let prepare = Some(Prepare { attempt: Some(self.attempt.clone()), locks: Some(locks) });
-        let request = PrepareShardRequest {
+    /// Takes intents for the reserved keys after all.
+    pub async fn prepare_reserved(&mut self) -> Result<(), Abort> {
+        let Some((locks, _ticket)) = self.reserved.take() else { return Ok(()) };
+        self.send(GroupId(self.attempt.coordinator_shard), locks, false);
+        self.receive_until(0).await
+    }
+
+    fn request(&self, shard: GroupId, locks: LockSet, holds_nothing: bool) -> PrepareShardRequest {
+        PrepareShardRequest {
             shard: shard.0,
-            prepare,
+            prepare: Some(Prepare { attempt: Some(self.attempt.clone()), locks: Some(locks) }),
             after: self.after.0,
             holds_nothing,
             stores_values: self.stores_values,
             may_write: self.may_write,
-        };
+        }
+    }
+
+    fn send(&mut self, shard: GroupId, locks: LockSet, holds_nothing: bool) {
+        let request = self.request(shard, locks, holds_nothing);
         let env = self.node.env.clone();
         self.asked.insert(shard);
         self.calls.push(Box::pin(async move {
@@ -193,4 +206,23 @@ impl<'a> Prepares<'a> {
             node.spawn(|_| calls.for_each(|_| async {}));
         }
     }
+}
+
+/// Waits for `locks` in one shard. If the transaction is held up for long, those that need only its
+/// other keys go ahead meanwhile.
+async fn wait_alone<T>(
+    request: &Request,
+    locks: &LockSet,
+    wait: impl Future<Output = Result<T, Abort>>,
+) -> Result<T, Abort> {
+    let (mut wait, until) = (pin!(wait), request.started + FULL_TURN);
+    if Instant::now() < until
+        && let Ok(result) = timeout_at(until, &mut wait).await
+    {
+        return result;
+    }
+    request.keep_turn_for(Arc::new(locks.clone()));
+    let result = wait.await?;
+    request.keep_turn_for(request.locks.clone());
+    Ok(result)
 }

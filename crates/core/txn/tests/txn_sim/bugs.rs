@@ -35,4 +35,9 @@ fn seeded_bugs_are_caught() {
     assert_detected("read-ignores-intent", Property::Serializable);
     assert_detected("ignores-range-intents", Property::Serializable);
     assert_detected("decides-duplicate", Property::ExactlyOnce);
+    assert_detected("combined-ignores-intents", Property::Serializable);
+    assert_detected("combined-in-any-term", Property::Atomic);
+    assert_detected("combined-repeats", Property::ExactlyOnce);
+    assert_detected("combined-precedes-prepares", Property::Atomic);
+    assert_detected("shared-entry-skips-commit-time", Property::TimeOrder);
 }

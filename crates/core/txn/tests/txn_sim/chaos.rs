@@ -1,7 +1,12 @@
 //! The random scenario: clients work under faults, and must all make progress once they end.
 
-use futures::future::{join_all, join3};
+use std::sync::Arc;
+
+use futures::future::{join_all, join4};
 use quorate_proto::span::ShardSpan;
+use quorate_proto::v1::ClusterMap;
+use quorate_proto::version::FEATURE_LEVEL;
+use quorate_state_machine::Map;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep};
@@ -24,7 +29,8 @@ pub fn run(seed: u64) -> Report {
         let end = Instant::now() + ms(FAULTS_MS);
         choose_faults(&mut world.state());
         let clients = join_all((0..world.random(2..8)).map(|_| Box::pin(work(world, end))));
-        join3(clients, disturb(world, end), split_and_merge(world, end, by_hash)).await;
+        let resharding = split_and_merge(world, end, by_hash);
+        join4(choose_version(world), clients, disturb(world, end), resharding).await;
         heal(world).await;
         check_progress(world).await;
     })
@@ -42,6 +48,24 @@ fn choose_faults(state: &mut State) {
     };
     for node in &mut state.nodes {
         node.skew_ms = state.rng.random_range(-SKEW_MS..SKEW_MS);
+    }
+}
+
+/// Runs at an older cluster version, at the newest, or changes from one to the other.
+async fn choose_version(world: &World) {
+    let choice = world.random(0..4);
+    if choice < 2 {
+        world.state().start_at(6);
+    }
+    if choice == 0 {
+        sleep(ms(world.random(1..FAULTS_MS))).await;
+        let mut state = world.state();
+        state.cluster_version = FEATURE_LEVEL;
+        state.map = Arc::new(Map::new(ClusterMap {
+            cluster_version: FEATURE_LEVEL,
+            ..state.map.proto().clone()
+        }));
+        state.count("upgrade");
     }
 }
 

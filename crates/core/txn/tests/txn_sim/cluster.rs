@@ -6,6 +6,9 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message;
+use quorate_proto::raft::v1::Command;
+use quorate_proto::raft::v1::command::Action;
 use quorate_proto::span::ShardSpan;
 use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, Rejection, command};
@@ -135,8 +138,14 @@ fn commit(state: &mut State, id: u64, term: u64, count: usize) -> Option<usize> 
     for _ in 0..count {
         let shard = state.shards.get_mut(&id)?;
         let entry = shard.commit(&mut state.oracle);
+        let action = Command::decode(entry.payload.clone()).expect("a command").action;
+        let is_combined = matches!(action, Some(Action::PrepareAndDecide(_)));
         (id, entry.stamp, entry.payload).hash(&mut state.trace);
         match &shard.committed().response {
+            Some(CommandResponse::Steps(prepares)) if prepares.len() > 1 => {
+                state.count("shared entry")
+            }
+            Some(CommandResponse::Transaction(_)) if is_combined => state.count("combined decide"),
             Some(CommandResponse::Ticked { expired: 1.. }) => state.count("expiry"),
             Some(CommandResponse::Cancelled) => state.count("cancelled"),
             Some(CommandResponse::Rejected(Rejection::WrongTerm { .. })) => {

@@ -11,6 +11,7 @@ use quorate_proto::raft::v1::{
     PrepareShardResponse, ProgramRefusal, ResolveShardRequest, ResolveShardResponse,
 };
 use quorate_proto::v1::{Failure, Reason, ScanRow};
+use quorate_proto::version::STEPS_LEVEL;
 use quorate_raft::GroupId;
 use quorate_state_machine::{LogTime, Map, Ownership, Watermark, command, program};
 use quorate_txn::{Applied, Environment, Event, Protocol, Replica, WaitQueues};
@@ -254,15 +255,28 @@ impl Replica for LocalReplica {
         Ok(clock_ms)
     }
 
+    fn shares_entries(&self) -> bool {
+        self.host.map().cluster_version() >= STEPS_LEVEL
+    }
+
+    fn wait_for_room<'a>(
+        &'a self,
+        _: &'a PrepareShardRequest,
+    ) -> BoxFuture<'a, Result<(), Failure>> {
+        ready(Ok(())).boxed()
+    }
+
     fn propose(
         &self,
         mut command: Command,
         after: LogTime,
     ) -> BoxFuture<'static, Result<Applied, Failure>> {
-        command::upgrade_to(&mut command, 6);
+        command::upgrade_to(&mut command, self.host.map().cluster_version());
+        let (level, reached) = (command.feature_level, self.host.world.state().cluster_version);
+        assert!(level <= reached, "a command of level {level} at cluster version {reached}");
         let payload = command::encode(&mut command, self.shard, 1);
-        let proposal =
-            Proposal { payload, after, clock_ms: command.clock_ms, request: current_request() };
+        let (clock_ms, request) = (command.clock_ms, current_request());
+        let proposal = Proposal { payload, after, clock_ms, level, request };
         let (reply, result) = oneshot::channel();
         let (Host { world, node, .. }, clock_ms) = (&self.host, self.host.clock_ms());
         world.state().shard(self.shard).propose(*node, proposal, clock_ms, reply);

@@ -27,8 +27,9 @@ use quorate_txn::AbortCause;
 const DEFAULT_SEEDS: u64 = 20;
 
 /// What the default seeds must reach, besides every cause of an abort.
-const SITUATIONS: [&str; 15] = [
+const SITUATIONS: [&str; 18] = [
     "cancelled",
+    "combined decide",
     "crash",
     "decided",
     "expiry",
@@ -39,8 +40,10 @@ const SITUATIONS: [&str; 15] = [
     "recovered abort",
     "recovered commit",
     "repeated message",
+    "shared entry",
     "split",
     "unknown",
+    "upgrade",
     "waiting read",
     "waiting write",
 ];

@@ -47,7 +47,8 @@ pub struct RequestId(usize);
 
 struct Operation {
     program: Program,
-    commit: Option<(RequestId, LogTime, ProgramOutcome)>,
+    /// The request that committed, its time, its outcome, and the level of its command.
+    commit: Option<(RequestId, LogTime, ProgramOutcome, u32)>,
     is_barred: bool,
 }
 
@@ -114,7 +115,7 @@ impl Oracle {
     }
 
     /// Executes a request on the model.
-    pub fn committed(&mut self, request: RequestId, time: LogTime) {
+    pub fn committed(&mut self, request: RequestId, time: LogTime, level: u32) {
         let Request { operation: id, after, clock_ms, is_denied } = self.requests[request.0];
         let operation = &mut self.operations[id.0];
         let mut check = |property, holds, what: &str| {
@@ -126,7 +127,7 @@ impl Oracle {
 
         let stamp = CommitStamp { revision: 0, log_time: time.0, clock_ms, level: 6 };
         let Ok(evaluation) = evaluate(&operation.program, &mut self.model, stamp);
-        operation.commit = Some((request, time, evaluation.outcome));
+        operation.commit = Some((request, time, evaluation.outcome, level));
         let locks = operation.program.lock_set();
         for write in evaluation.writes {
             let expiry = Some(write.expires_at_ms).filter(|deadline| *deadline != 0);
@@ -201,7 +202,7 @@ impl Oracle {
 
     /// Checks a response that says that the operation was executed.
     pub fn answered(&mut self, id: OperationId, response: &CommandResponse) {
-        let Some((_, time, mut expected)) = self.operations[id.0].commit.clone() else {
+        let Some((_, time, mut expected, level)) = self.operations[id.0].commit.clone() else {
             return self
                 .violations
                 .check(Property::Truthful, false, || format!("{id:?} never ran"));
@@ -211,7 +212,7 @@ impl Oracle {
                 let mut outcome = response.outcome.clone();
                 outcome.result.iter_mut().for_each(clear_revisions);
                 if response.replayed {
-                    expected.result.iter_mut().for_each(ProgramResult::omit_values);
+                    expected.result.iter_mut().for_each(|it| it.trim_for_cache(level));
                 }
                 response.log_time == time && outcome == expected
             }

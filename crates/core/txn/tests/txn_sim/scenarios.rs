@@ -8,6 +8,7 @@ use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{Prepare, PrepareShardRequest};
 use quorate_proto::v1::txn_operation::Kind;
 use quorate_proto::v1::{Failure, MapKeyspace, Outcome, Partitioner, Reason, TxnRange};
+use quorate_proto::version::STEPS_LEVEL;
 use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, Map};
 use quorate_txn::{Event, WaitKind, key_locks};
@@ -42,21 +43,62 @@ fn not_applied(result: Result<CommandResponse, Failure>, reason: Reason) -> Fail
 }
 
 #[test]
-fn back_to_back_transactions_take_two_commits_and_four_entries() {
+fn back_to_back_transactions_take_two_commits_and_few_entries() {
+    // From version 8, a Resolve shares the entry of the next Prepare.
+    for (cluster_version, entries) in [(7, 4), (STEPS_LEVEL, 2)] {
+        let report = run(async |world| {
+            world.state().start_at(cluster_version);
+            let mut client = Client::new(world);
+            for _ in 0..50 {
+                let started = Instant::now();
+                client.commit(transfer(0, 3)).await.unwrap();
+                assert_eq!(started.elapsed(), 2 * COMMIT_LATENCY);
+                // The client's round trip takes longer than the one-way trip of Resolve.
+                yield_now().await;
+                yield_now().await;
+            }
+        });
+        assert_eq!(report.tally["attempt"], 50);
+        // Ticks and the entries of elections come on top.
+        assert!((0..=25).contains(&(report.tally["entry"] - 50 * entries)), "{report:?}");
+    }
+}
+
+#[test]
+fn prepares_that_arrive_together_share_an_entry() {
+    run(async |world| {
+        let entries = world.state().shard(2).log.len();
+        let transfers =
+            (0..3).map(async |from| Client::new(world).commit(transfer(from, from + 3)).await);
+        assert!(join_all(transfers).await.iter().all(Result::is_ok));
+        assert_eq!(world.state().shard(2).log.len(), entries + 1);
+    });
+}
+
+#[test]
+fn a_write_to_a_reserved_key_goes_first_and_costs_no_attempt() {
+    let report = run(async |world| {
+        stall(world, 2, 100);
+        let write = async {
+            assert!(eventually(world, 50, |state| !state.shards[&2].tail.is_empty()).await);
+            let started = Instant::now();
+            Client::new(world).commit(program([put(key(0), "7")])).await.unwrap();
+            assert_eq!(started.elapsed(), COMMIT_LATENCY);
+        };
+        join(Client::new(world).commit(transfer(0, 3)), Box::pin(write)).await.0.unwrap();
+        assert_eq!(world.state().shard(1).committed().rows[&key(0)].value, "6");
+    });
+    assert_eq!(report.tally["attempt"], 1);
+}
+
+#[test]
+fn large_rows_of_other_shards_are_not_logged() {
     let report = run(async |world| {
         let mut client = Client::new(world);
-        for _ in 0..50 {
-            let started = Instant::now();
-            client.commit(transfer(0, 3)).await.unwrap();
-            assert_eq!(started.elapsed(), 2 * COMMIT_LATENCY);
-            // The client's round trip takes longer than the one-way trip of Resolve.
-            yield_now().await;
-            yield_now().await;
-        }
+        client.commit(program([put(key(3), vec![0; 65 << 10])])).await.unwrap();
+        client.commit(program([add(0, 1), get(3)])).await.unwrap();
     });
-    assert_eq!(report.tally["attempt"], 50);
-    // Ticks and the entries of elections come on top.
-    assert!(report.tally["entry"] <= 50 * 4 + 25, "{report:?}");
+    assert_eq!((report.tally["attempt"], report.tally.get("combined decide")), (1, None));
 }
 
 #[test]
@@ -191,7 +233,7 @@ fn a_decide_of_unknown_outcome_is_settled_without_an_election() {
         let lose_response = async {
             sleep(COMMIT_LATENCY / 2).await;
             assert!(
-                eventually(world, 100, |state| is_locked(state, 1)
+                eventually(world, 100, |state| is_locked(state, 2)
                     && !state.shards[&1].tail.is_empty())
                 .await
             );
@@ -202,7 +244,7 @@ fn a_decide_of_unknown_outcome_is_settled_without_an_election() {
         assert_eq!(result.unwrap_err().outcome(), Outcome::Unknown);
         assert!(eventually(world, 500, is_clean).await);
     });
-    assert_eq!(report.tally["recovered abort"], 2);
+    assert_eq!(report.tally["recovered abort"], 1);
 }
 
 #[test]
@@ -211,9 +253,13 @@ fn an_unreachable_participant_is_named_and_blocks_no_other_shard() {
         stall(world, 2, 6_000);
         let observer = async {
             sleep(ms(2_100)).await;
-            assert!(!eventually(world, 2_000, |state| is_locked(state, 1)).await);
+            assert!(!eventually(world, 2_000, |state| is_locked(state, 3)).await);
+            let started = Instant::now();
+            Client::new(world).commit(transfer(0, 6)).await.unwrap();
+            assert_eq!(started.elapsed(), 2 * COMMIT_LATENCY);
         };
-        let (result, ()) = join(Client::new(world).commit(transfer(0, 3)), observer).await;
+        let blocked = program([add(0, 1), add(3, 1), add(6, 1)]);
+        let (result, ()) = join(Client::new(world).commit(blocked), Box::pin(observer)).await;
         assert_eq!(not_applied(result, Reason::NoQuorum).shard, 2);
     });
 }

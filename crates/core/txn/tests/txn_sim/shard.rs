@@ -37,6 +37,7 @@ pub struct Proposal {
     pub payload: Bytes,
     pub after: LogTime,
     pub clock_ms: u64,
+    pub level: u32,
     pub request: Option<RequestId>,
 }
 
@@ -180,7 +181,7 @@ impl Shard {
         };
         let stamp = LogTime(entry.stamp);
         if response.as_ref().is_some_and(is_execution) {
-            oracle.committed(proposal.request.expect("a client's request"), stamp);
+            oracle.committed(proposal.request.expect("a client's request"), stamp, proposal.level);
         }
         let (rows, before) = (user_rows(&self.rows), &self.committed().rows);
         for key in before.keys().filter(|key| !rows.contains_key(*key)) {

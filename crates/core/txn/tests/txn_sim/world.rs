@@ -11,6 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use quorate_proto::v1::ClusterMap;
+use quorate_proto::version::FEATURE_LEVEL;
 use quorate_state_machine::Map;
 use quorate_txn::{Event, Protocol, WaitQueues};
 use rand::rngs::SmallRng;
@@ -87,6 +88,8 @@ pub struct State {
     pub nodes: [Node; NODES],
     pub shards: BTreeMap<u64, Shard>,
     pub map: Arc<Map>,
+    /// The version of the next map. Nodes learn of it at different times.
+    pub cluster_version: u32,
     pub oracle: Oracle,
     /// How often each situation has occurred.
     pub tally: BTreeMap<&'static str, u64>,
@@ -165,12 +168,19 @@ impl State {
         self.shards.values().filter(|shard| !shard.committed().watermark.sealed)
     }
 
+    /// Lets the cluster start at an older version.
+    pub fn start_at(&mut self, cluster_version: u32) {
+        self.cluster_version = cluster_version;
+        self.publish_map();
+        self.nodes.iter_mut().for_each(|node| node.map = self.map.clone());
+    }
+
     pub fn publish_map(&mut self) {
         let mut shards: Vec<_> = self.live_shards().map(Shard::in_map).collect();
         shards.sort_by_key(|shard| (shard.start.clone(), shard.first));
         self.map = Arc::new(Map::new(ClusterMap {
             shards,
-            cluster_version: 6,
+            cluster_version: self.cluster_version,
             ..self.map.proto().clone()
         }));
     }
@@ -206,6 +216,7 @@ impl World {
             nodes: std::array::from_fn(node),
             shards: BTreeMap::new(),
             map,
+            cluster_version: FEATURE_LEVEL,
             oracle: Oracle::new((0..KEYS).map(key)),
             tally: BTreeMap::new(),
             trace: DefaultHasher::new(),

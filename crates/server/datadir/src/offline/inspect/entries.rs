@@ -100,6 +100,7 @@ impl EntryLine {
             ActionSummary::Prepare => "prepare",
             ActionSummary::Decide => "decide",
             ActionSummary::Resolve => "resolve",
+            ActionSummary::Steps => "steps",
             ActionSummary::Lease => "lease",
             ActionSummary::Tick => "tick",
             ActionSummary::Import => "import",

@@ -88,7 +88,7 @@ impl LogTip {
         let members = change.map_or(Ok(membership), |entry| Membership::decode(&entry.payload));
         let commands =
             entries.iter().filter(|it| it.kind == EntryKind::Command && it.index > applied.index);
-        attempts.extend(commands.clone().filter_map(prepared_by));
+        attempts.extend(commands.clone().flat_map(prepared_by));
         let modes = commands.clone().filter_map(mode_set_by).chain([mode]);
         let mode = modes.max_by_key(|it| it.mode_epoch)?;
         let session =

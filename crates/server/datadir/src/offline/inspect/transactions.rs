@@ -1,8 +1,9 @@
 //! The state of transactions, expiry, leases and change history in a replica.
 
 use prost::Message;
-use quorate_proto::raft::v1::{Command, TxnAttempt, command::Action};
+use quorate_proto::raft::v1::{Command, TxnAttempt};
 use quorate_raft::Entry;
+use quorate_state_machine::command::prepares;
 use quorate_state_machine::leases::is_lease_row;
 use quorate_storage::{RowCounts, RowKind, ShardStore, StorageError};
 use serde::Serialize;
@@ -53,11 +54,9 @@ impl PendingRows {
     }
 }
 
-/// Returns the attempt that a command entry prepares, if any.
-pub(super) fn prepared_by(entry: &Entry) -> Option<TxnAttempt> {
+/// Returns the attempts that a command entry prepares.
+pub(super) fn prepared_by(entry: &Entry) -> Vec<TxnAttempt> {
     // Decoding a slice copies the fields, so that the attempt does not keep the log in memory.
-    match Command::decode(&entry.payload[..]).ok()?.action? {
-        Action::Prepare(prepare) => prepare.attempt,
-        _ => None,
-    }
+    let action = Command::decode(&entry.payload[..]).ok().and_then(|command| command.action);
+    action.iter().flat_map(prepares).filter_map(|prepare| prepare.attempt.clone()).collect()
 }

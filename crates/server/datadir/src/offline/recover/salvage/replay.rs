@@ -66,12 +66,15 @@ pub(super) fn replay(
         // Even a blind write is rejected if its lease has ended.
         let lacks_input = missed.contains(&RowKind::Lease) || missed.contains(&RowKind::Value);
         if has_failed || lacks_input || missed.contains(&RowKind::User) {
-            let WriteSet { is_blind, takes_revision, keys } = WriteSet::of(entry);
+            let WriteSet { is_blind, takes_revision, keys, decision } = WriteSet::of(entry);
             is_uncertain |= takes_revision || has_failed && keys.is_none();
             if has_failed || lacks_input || !is_blind {
                 let keyspace = rows.keyspace;
                 for range in keys.iter().flatten() {
                     rows.erase(span_of(RowKind::User, keyspace, &range.start, &range.end));
+                }
+                if let Some(decision) = decision {
+                    rows.written.remove(decision.as_bytes());
                 }
                 // Whatever was written in place of an unknown row is made up.
                 for key in &missed_keys {
