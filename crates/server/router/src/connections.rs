@@ -53,6 +53,16 @@ impl Pool {
     pub(crate) const ALL: [Self; 3] = [Self::Short, Self::Long, Self::Scans];
 }
 
+/// The operations that share a Pipeline. Those that may wait for a transaction must not use up the
+/// credit of those that end it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PipelineKind {
+    /// Plain writes and Resolves.
+    Writes,
+    Prepares,
+    Commits,
+}
+
 /// Adds peer credentials to a request for a node. Returns `false` if there are none, because this
 /// node has never been connected to that one.
 pub type AddCredentials = Box<dyn Fn(NodeId, &mut MetadataMap) -> bool + Send + Sync>;
@@ -86,8 +96,8 @@ struct Connection {
 #[derive(Default)]
 struct Peer {
     connections: Vec<Connection>,
-    /// By hop count, with their addresses.
-    pipelines: BTreeMap<u32, (String, PipelineSender)>,
+    /// By kind and hop count, with their addresses.
+    pipelines: BTreeMap<(PipelineKind, u32), (String, PipelineSender)>,
     may_grow_at: Option<Instant>,
 }
 
@@ -167,16 +177,16 @@ impl Connections {
         }
     }
 
-    /// Returns the Pipeline to a node for writes with this hop count, or else the one from `open`.
+    /// Returns the Pipeline to a node of this kind and hop count, or else the one from `open`.
     pub(crate) fn pipeline<E>(
         &self,
         node: NodeId,
         address: &str,
-        hops: u32,
+        key: (PipelineKind, u32),
         open: impl FnOnce() -> Result<PipelineSender, E>,
     ) -> Result<PipelineSender, E> {
         let usable = |peer: &Peer| {
-            let (known, pipeline) = peer.pipelines.get(&hops)?;
+            let (known, pipeline) = peer.pipelines.get(&key)?;
             (known == address && pipeline.is_open()).then(|| pipeline.clone())
         };
         if let Some(pipeline) = self.peers.lock().get(&node).and_then(usable) {
@@ -187,7 +197,7 @@ impl Connections {
         let peer = peers.entry(node).or_default();
         // Writes keep their order only if concurrent callers agree on one Pipeline.
         Ok(usable(peer).unwrap_or_else(|| {
-            peer.pipelines.insert(hops, (address.to_owned(), opened.clone()));
+            peer.pipelines.insert(key, (address.to_owned(), opened.clone()));
             opened
         }))
     }

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_multiraft::ReplicaHandle;
-use quorate_proto::raft::v1::{CommandSession, LiveLease};
+use quorate_proto::raft::v1::{
+    CommandSession, LiveLease, PrepareShardRequest, PrepareShardResponse, ResolveShardRequest,
+    ResolveShardResponse,
+};
 use quorate_proto::v1::{
     Failure, ListTransactionsRequest, ListTransactionsResponse, Program, Receipt,
 };
@@ -42,6 +45,18 @@ pub trait TxnCoordinator: Send + Sync {
     /// Commits a transaction at a quorum. Returns `None` if it was certainly not applied and must
     /// be routed again. The future may be dropped at any time.
     fn commit(&self, txn: CrossShardTxn) -> BoxFuture<'_, Result<Option<Decided>, Failure>>;
+
+    /// Serves another node's Prepare.
+    fn prepare(
+        &self,
+        request: PrepareShardRequest,
+    ) -> BoxFuture<'_, Result<PrepareShardResponse, Failure>>;
+
+    /// Serves another node's Resolve.
+    fn resolve(
+        &self,
+        request: ResolveShardRequest,
+    ) -> BoxFuture<'_, Result<ResolveShardResponse, Failure>>;
 
     /// Lists the prepared transactions of the cluster, whatever the caller may read.
     fn list(

@@ -7,11 +7,14 @@ mod steps;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use prost::Message;
 use quorate_proto::limits::{DECODE_BYTES_MAX, TIMEOUT_MAX};
 use quorate_proto::pipeline::{Answer, Operation, PipelineError, PipelineSender};
+use quorate_proto::raft::v1::{StepRequest, StepResponse, step_request, step_response};
 use quorate_proto::sent::is_unsent;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{Failure, Outcome, PipelineOperation, Reason, Receipt};
+use quorate_proto::version::STEPS_LEVEL;
 use quorate_raft::{GroupId, NodeId};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
@@ -20,7 +23,7 @@ use tonic::{Code, Request, Status};
 pub use crdt::another_writer_may_serve;
 pub use requests::LEADER_TIMEOUT;
 
-use crate::connections::{Connections, Pool, StreamGuard};
+use crate::connections::{Connections, PipelineKind, Pool, StreamGuard};
 use crate::context::{PRINCIPAL, REQUEST_ID, RequestContext, TRACEPARENT};
 
 /// The header that asks a node to pass a call to the leader of the shard with this id.
@@ -116,6 +119,16 @@ pub trait Forward: Sync {
         None
     }
 
+    /// Like [`Self::to_pipelined`], for a transaction or one of its steps.
+    fn to_step(&self) -> Option<step_request::Call> {
+        None
+    }
+
+    /// Extracts the response to a step, unless that belongs to another method.
+    fn decode_step(_response: step_response::Response) -> Option<Self::Response> {
+        None
+    }
+
     /// Sends the request as a separate RPC, with the metadata of `head`. Its future is boxed, so
     /// that it is not compiled again in each crate that sends the request.
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<Self::Response, Status>;
@@ -193,6 +206,7 @@ pub(crate) struct Hop<'a> {
     pub address: &'a str,
     /// The shard to whose leader the node should pass the request.
     pub relay_to_leader_of: Option<GroupId>,
+    pub cluster_version: u32,
 }
 
 /// Sends a request once.
@@ -203,11 +217,39 @@ pub(crate) async fn send<R: Forward>(
     message: &R,
 ) -> Forwarded<R::Response> {
     let forwarded = match message.to_pipelined(context.stream_slot.is_some()) {
-        Some(operation) => send_pipelined(connections, context, hop, message, operation).await,
+        Some(write) => {
+            send_pipelined(connections, context, hop, message, PipelineKind::Writes, write).await
+        }
         // Boxed to keep the future of every write small.
-        None => Box::pin(send_separately(connections, context, hop, message)).await,
+        None => Box::pin(send_unordered(connections, context, hop, message)).await,
     };
     forwarded.unwrap_or_else(|refused| refused)
+}
+
+/// Sends a step of a transaction on a Pipeline if it can, and anything else as a separate RPC.
+async fn send_unordered<R: Forward>(
+    connections: &Connections,
+    context: &RequestContext,
+    hop: Hop<'_>,
+    message: &R,
+) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
+    if hop.cluster_version >= STEPS_LEVEL
+        && hop.relay_to_leader_of.is_none()
+        && let Some(call) = message.to_step()
+    {
+        let kind = match call {
+            step_request::Call::Commit(_) => PipelineKind::Commits,
+            step_request::Call::Prepare(_) => PipelineKind::Prepares,
+            step_request::Call::Resolve(_) => PipelineKind::Writes,
+        };
+        let step = Operation::Step(StepRequest { call: Some(call) }.encode_to_vec().into());
+        match send_pipelined(connections, context, hop, message, kind, step).await? {
+            // A draining node closes its Pipelines, but still serves the transactions in flight.
+            Forwarded::NotSent(_) if R::ON_LOSS == LostResponse::Step => {}
+            forwarded => return Ok(forwarded),
+        }
+    }
+    Box::pin(send_separately(connections, context, hop, message)).await
 }
 
 async fn send_separately<R: Forward>(
@@ -239,7 +281,7 @@ async fn send_separately<R: Forward>(
 fn open_rpc(
     connections: &Connections,
     context: &RequestContext,
-    Hop { node, address, relay_to_leader_of }: Hop<'_>,
+    Hop { node, address, relay_to_leader_of, .. }: Hop<'_>,
     pool: Pool,
 ) -> Result<(Channel, StreamGuard, Request<()>), Unserved> {
     let mut head = Request::new(());
@@ -261,9 +303,10 @@ async fn send_pipelined<R: Forward>(
     context: &RequestContext,
     Hop { node, address, .. }: Hop<'_>,
     message: &R,
+    kind: PipelineKind,
     operation: Operation,
 ) -> Result<Forwarded<R::Response>, Forwarded<R::Response>> {
-    let pipeline = connections.pipeline(node, address, context.hops, || {
+    let pipeline = connections.pipeline(node, address, (kind, context.hops), || {
         let mut metadata = MetadataMap::new();
         let stream = connections.stream(node, address, Pool::Short, &mut metadata);
         let (channel, _) = stream.map_err(Forwarded::NotSent)?;
@@ -285,8 +328,11 @@ async fn send_pipelined<R: Forward>(
     context.mark_dispatched("forwarded");
     Ok(match tokio::time::timeout_at(context.deadline, &mut pending).await {
         Ok(Ok(Answer::Failure(failure))) => Forwarded::of_failure(failure),
-        Ok(Ok(response)) => match message.decode_response(response) {
-            Some(response) => Forwarded::Ok(response),
+        Ok(Ok(answer)) => match decode(message, answer) {
+            Some(response) => match R::failure(&response) {
+                Some(failure) => Forwarded::of_failure(failure.clone()),
+                None => Forwarded::Ok(response),
+            },
             None => Forwarded::Lost(lost(R::ON_LOSS, false, node, "unexpected response type")),
         },
         Ok(Err(PipelineError::NotSent(status))) => stream_rejected(node, &status),
@@ -298,6 +344,13 @@ async fn send_pipelined<R: Forward>(
         }
         Err(_) => not_sent(node, "the deadline passed before the request was sent"),
     })
+}
+
+fn decode<R: Forward>(message: &R, answer: Answer) -> Option<R::Response> {
+    match answer {
+        Answer::Step(step) => R::decode_step(StepResponse::decode(step).ok()?.response?),
+        answer => message.decode_response(answer),
+    }
 }
 
 /// The failure of a request that was never sent to a node.
@@ -385,7 +438,7 @@ mod tests {
     }
 
     fn hop(address: &str) -> Hop<'_> {
-        Hop { node: NodeId(2), address, relay_to_leader_of: None }
+        Hop { node: NodeId(2), address, relay_to_leader_of: None, cluster_version: STEPS_LEVEL }
     }
 
     /// Type and flags of the next HTTP/2 frame.

@@ -94,7 +94,11 @@ pub fn foreign_lease(id: u64) -> Failure {
     Failure::of(Reason::PermissionDenied, message)
 }
 
-pub(crate) fn services(node_ctx: &NodeContext) -> Result<Arc<dyn GuardServices>, Failure> {
+/// Returns the services for transactions and leases.
+///
+/// # Errors
+/// STARTING, until the node has them.
+pub fn services(node_ctx: &NodeContext) -> Result<Arc<dyn GuardServices>, Failure> {
     let services = node_ctx.guards.get().and_then(Weak::upgrade);
     services.ok_or_else(|| Failure::of(Reason::Starting, "the node is starting"))
 }

@@ -210,8 +210,9 @@ impl<R: Forward> Call<'_, R> {
             let message = format!("the cluster map has no node {node}");
             return Forwarded::NotSent(Failure::of(Reason::NoLeader, message));
         };
-        let (hop, left) =
-            (Hop { node, address: &peer.peer_address, relay_to_leader_of }, context.remaining());
+        let cluster_version = map.as_ref().map_or(0, |map| map.cluster_version());
+        let hop = Hop { node, address: &peer.peer_address, relay_to_leader_of, cluster_version };
+        let left = context.remaining();
         let forwarded = forward::send(&node_ctx.connections, context, hop, request).await;
         let seen = &node_ctx.observations;
         match &forwarded {

@@ -36,6 +36,12 @@ impl Store {
         Self { node_ctx }
     }
 
+    /// The node through which it works.
+    #[must_use]
+    pub fn node_ctx(&self) -> &Arc<NodeContext> {
+        &self.node_ctx
+    }
+
     /// Proposes a command on the leader of its shard and waits until it is applied.
     ///
     /// A command without a session is proposed at most once.

@@ -1,6 +1,7 @@
 //! The Kv service.
 
 mod pipeline;
+mod steps;
 pub mod writes;
 
 use std::str::FromStr;

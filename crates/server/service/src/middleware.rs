@@ -229,9 +229,8 @@ impl Middleware {
                 return (Err(call.report(failure)), Some(guard));
             }
             // The slot may release the permit early.
-            match &call.context.stream_slot {
-                Some(stream) => stream.hold_permit(permit),
-                None => drop(permit),
+            if let Some(stream) = &call.context.stream_slot {
+                stream.hold_permit(permit.take());
             }
             let result = request.execute(&Store::new(node_ctx), &call.context).await;
             (call.conclude(result), Some(guard))

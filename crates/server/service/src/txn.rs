@@ -15,15 +15,16 @@ use quorate_proto::v1::{
 };
 use quorate_raft::SMALL_BYTES;
 use quorate_router::admin::AdminHandler;
+use quorate_router::context::RequestContext;
 use quorate_router::metrics::{ShedCounts, ShedReason};
 use quorate_router::outcome::{OutcomeScope, retry_after};
 use quorate_router::txn::TxnCoordinator;
 use quorate_router::validate::invalid;
-use quorate_router::{Store, keyspace};
+use quorate_router::{Store, keyspace, leases};
 use tonic::{Request, Response, Status};
 
 use crate::keyspaces::check_visible;
-use crate::middleware::{Middleware, RequestInfo};
+use crate::middleware::{KvOperation, Middleware, RequestInfo};
 
 /// The length of a transaction id.
 const ID_BYTES: usize = 16;
@@ -57,7 +58,7 @@ impl TxnService {
 impl Txn for TxnService {
     async fn commit(&self, request: Request<CommitRequest>) -> RpcResult<CommitResponse> {
         self.middleware
-            .unary(request.map(Commit::new), |node_ctx, context, commit| async move {
+            .unary(request.map(Commit::from), |node_ctx, context, commit| async move {
                 let store = Store::new(node_ctx.clone());
                 let response = store.commit(&context, commit.request, &*self.coordinator).await?;
                 fit_budget(
@@ -105,16 +106,31 @@ impl Txn for TxnService {
 }
 
 /// A Commit as the middleware sees it.
-struct Commit {
+pub(crate) struct Commit {
     request: CommitRequest,
     bytes: usize,
     is_read_only: bool,
 }
 
-impl Commit {
-    fn new(request: CommitRequest) -> Self {
+impl From<CommitRequest> for Commit {
+    fn from(request: CommitRequest) -> Self {
         let is_read_only = request.program.iter().all(Program::is_read_only);
         Self { bytes: request.encoded_len(), is_read_only, request }
+    }
+}
+
+/// A Commit that another node has forwarded in a Pipeline.
+impl KvOperation for Commit {
+    type Request = CommitRequest;
+    type Response = CommitResponse;
+
+    async fn execute(
+        self,
+        store: &Store,
+        context: &RequestContext,
+    ) -> Result<CommitResponse, Failure> {
+        let services = leases::services(store.node_ctx())?;
+        store.commit(context, self.request, services.coordinator()).await
     }
 }
 

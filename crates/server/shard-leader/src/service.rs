@@ -102,6 +102,31 @@ impl TxnCoordinator for ShardLeaderService {
         Box::pin(async move { commit::commit(self.ctx()?, txn).await })
     }
 
+    fn prepare(
+        &self,
+        request: PrepareShardRequest,
+    ) -> BoxFuture<'_, Result<PrepareShardResponse, Failure>> {
+        Box::pin(async move {
+            let ctx = self.ctx()?;
+            let result = ctx.prepare(request).await.result.map(|vote| match vote {
+                Vote::Failure(failure) => Vote::Failure(ctx.node_ctx.complete(failure)),
+                vote => vote,
+            });
+            Ok(PrepareShardResponse { result })
+        })
+    }
+
+    fn resolve(
+        &self,
+        request: ResolveShardRequest,
+    ) -> BoxFuture<'_, Result<ResolveShardResponse, Failure>> {
+        Box::pin(async move {
+            let ctx = self.ctx()?;
+            let failure = ctx.protocol.resolve_shard(request).await.failure;
+            Ok(ResolveShardResponse { failure: failure.map(|it| ctx.node_ctx.complete(it)) })
+        })
+    }
+
     fn list(
         &self,
         context: RequestContext,
@@ -126,22 +151,14 @@ impl Data for ShardLeaderService {
         &self,
         request: Request<PrepareShardRequest>,
     ) -> RpcResult<PrepareShardResponse> {
-        let ctx = self.ctx().map_err(status)?;
-        let result = ctx.prepare(request.into_inner()).await.result.map(|vote| match vote {
-            Vote::Failure(failure) => Vote::Failure(ctx.node_ctx.complete(failure)),
-            vote => vote,
-        });
-        Ok(Response::new(PrepareShardResponse { result }))
+        self.prepare(request.into_inner()).await.map(Response::new).map_err(status)
     }
 
     async fn resolve_shard(
         &self,
         request: Request<ResolveShardRequest>,
     ) -> RpcResult<ResolveShardResponse> {
-        let ctx = self.ctx().map_err(status)?;
-        let response = ctx.protocol.resolve_shard(request.into_inner()).await;
-        let failure = response.failure.map(|failure| ctx.node_ctx.complete(failure));
-        Ok(Response::new(ResolveShardResponse { failure }))
+        self.resolve(request.into_inner()).await.map(Response::new).map_err(status)
     }
 
     async fn get_outcome(

@@ -58,7 +58,9 @@ async fn execute(node: &impl Kv, operation: PipelineOperation) -> Result<Answere
                     let call = call(&operation, request.clone());
                     node.$method(call).await.map(|answer| Answered::$kind(answer.into_inner()))
                 })*
-                None => Err(Status::invalid_argument("the operation is of no known kind")),
+                Some(Operation::Step(_)) | None => {
+                    Err(Status::invalid_argument("the operation is of no known kind"))
+                }
             }
         };
     }

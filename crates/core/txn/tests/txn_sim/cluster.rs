@@ -143,7 +143,7 @@ fn commit(state: &mut State, id: u64, term: u64, count: usize) -> Option<usize> 
         (id, entry.stamp, entry.payload).hash(&mut state.trace);
         match &shard.committed().response {
             Some(CommandResponse::Steps(prepares)) if prepares.len() > 1 => {
-                state.count("shared entry")
+                state.count("shared entry");
             }
             Some(CommandResponse::Transaction(_)) if is_combined => state.count("combined decide"),
             Some(CommandResponse::Ticked { expired: 1.. }) => state.count("expiry"),

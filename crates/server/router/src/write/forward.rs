@@ -9,8 +9,8 @@
 use quorate_proto::limits::DECODE_BYTES_MAX;
 use quorate_proto::method::Method;
 use quorate_proto::pipeline::{Answer, Operation};
-use quorate_proto::raft::v1::Fence;
 use quorate_proto::raft::v1::command_operation::Kind;
+use quorate_proto::raft::v1::{Fence, step_request, step_response};
 use quorate_proto::v1::txn_client::TxnClient;
 use quorate_proto::v1::{
     AppendRequest, BatchRequest, BatchResponse, BatchResult, CancelRequest, CommitRequest,
@@ -234,6 +234,20 @@ impl Forward for ValidatedWrite {
         Some(WriteOutput::Operations(response))
     }
 
+    fn to_step(&self) -> Option<step_request::Call> {
+        // Reads and ranges can have large responses, which would block the others.
+        let program = self.program().filter(|_| self.options.reserved_bytes() <= SMALL_BYTES)?;
+        if program.is_read_only() || !program.lock_set().ranges.is_empty() {
+            return None;
+        }
+        self.to_commit_request().map(step_request::Call::Commit)
+    }
+
+    fn decode_step(response: step_response::Response) -> Option<WriteOutput> {
+        let step_response::Response::Commit(response) = response else { return None };
+        Some(WriteOutput::Commit(Box::new(response)))
+    }
+
     async fn call(&self, channel: Channel, head: Request<()>) -> Result<WriteOutput, Status> {
         if let Some(request) = self.to_commit_request() {
             let mut client = TxnClient::new(channel).max_decoding_message_size(DECODE_BYTES_MAX);
@@ -251,7 +265,7 @@ impl Forward for ValidatedWrite {
                     $(Operation::$method(it) => {
                         Answer::$method(client.$function(head.map(|()| it)).await?.into_inner())
                     })+
-                    Operation::Get(_) => unreachable!("a write is never encoded as a Get"),
+                    Operation::Get(_) | Operation::Step(_) => unreachable!("it is a plain write"),
                 }
             };
         }

@@ -17,6 +17,7 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::task::Poll;
 
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt, poll};
@@ -44,6 +45,7 @@ use tokio::time::timeout_at;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
+use super::steps;
 use super::writes::{ConvertedWrite, WriteRequest};
 use crate::middleware::{CallerConnection, KvOperation, Middleware, check_features, oversized};
 
@@ -281,7 +283,11 @@ impl PipelineDriver {
                         let write = ConvertedWrite::from(request);
                         self.prepare(job, context, write, Answer::$method, rejection)
                     })+
-                    None => {
+                    // Only other nodes have no caller to authorize.
+                    Some(Operation::Step(step)) if context.caller.is_none() => {
+                        boxed(|| job.execute_step(context, step, rejection))
+                    }
+                    Some(Operation::Step(_)) | None => {
                         return self.finish(job.done(Answer::Failure(unknown_operation()), None));
                     }
                 }
@@ -436,6 +442,19 @@ impl PipelinedOperation {
         }
     }
 
+    async fn execute_step(
+        self,
+        context: RequestContext,
+        step: Bytes,
+        rejection: Option<Failure>,
+    ) -> Completed {
+        let (result, guard) = match rejection {
+            Some(failure) => (Err(failure), None),
+            None => steps::execute(&self.middleware, context, step).await,
+        };
+        self.done(result.map_or_else(Answer::Failure, Answer::Step), guard)
+    }
+
     fn reject<R: KvOperation>(
         &self,
         context: &RequestContext,
@@ -478,6 +497,10 @@ fn without_values(mut answer: Answer) -> Answer {
             match &mut answer {
                 $(Answer::$method(wrap) => v1::$request::omit_values(wrap),)+
                 Answer::Get(_) => return Answer::Failure(over_response_budget()),
+                Answer::Step(response) => match steps::without_values(response.clone()) {
+                    Some(smaller) => *response = smaller,
+                    None => return Answer::Failure(over_response_budget()),
+                },
                 Answer::Failure(_) => {}
             }
         };

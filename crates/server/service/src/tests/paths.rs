@@ -46,6 +46,7 @@ pub fn one(operation: Operation) -> Asked {
         Operation::Batch(batch) => &batch.session,
         Operation::Append(append) => &append.session,
         Operation::Expire(expire) => &expire.session,
+        Operation::Step(_) => panic!("only nodes send steps"),
     };
     let subject = if session.is_some() { OutcomeScope::Attempt } else { OutcomeScope::Write };
     Asked { subject, request: Sent::Operation(operation) }
@@ -202,6 +203,7 @@ impl Way {
             Sent::Operation(Operation::Batch(batch)) => call!(batch, batch).map(drop),
             Sent::Operation(Operation::Append(append)) => call!(append, append).map(drop),
             Sent::Operation(Operation::Expire(expire)) => call!(expire, expire).map(drop),
+            Sent::Operation(Operation::Step(_)) => panic!("only nodes send steps"),
             Sent::Cancel(cancel) => call!(cancel, cancel).map(drop),
             Sent::Scan(scan) => {
                 let first = call!(scan, scan)?.into_inner().next().await;

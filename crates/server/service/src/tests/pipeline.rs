@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 
 use prost::Message;
 use quorate_proto::method::Method;
+use quorate_proto::raft::v1::step_request::Call;
+use quorate_proto::raft::v1::{ResolveShardRequest, StepRequest};
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::pipeline_answer::Result as Answer;
 use quorate_proto::v1::pipeline_operation::Operation;
@@ -180,6 +182,19 @@ fn writes_on_one_shard_are_proposed_in_the_order_in_which_they_were_sent() {
     run(|node| async {
         let served = Served::of(node).await;
         in_order(&served).await;
+        served.stop();
+    });
+}
+
+#[test]
+fn a_client_cannot_send_the_step_of_a_transaction() {
+    run(|node| async {
+        let served = Served::of(node).await;
+        let call = Some(Call::Resolve(ResolveShardRequest::default()));
+        let step = Operation::Step(prost::Message::encode_to_vec(&StepRequest { call }).into());
+        let answers = served.stream().await.execute(vec![operation(1, step)]).await;
+        let Answer::Failure(failure) = &answers[&1] else { panic!("{answers:?}") };
+        assert_eq!(failure.field, "operations.operation");
         served.stop();
     });
 }
