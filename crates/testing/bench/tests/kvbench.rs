@@ -449,6 +449,36 @@ fn the_etcd_api_is_compared_with_etcd() {
 
 #[test]
 #[ignore = "full tier"]
+fn secure_clusters_are_compared_with_plain_ones() {
+    slots::run_alone();
+    let directory = directory();
+    let with_etcd = needs::met("secure_clusters_are_compared_with_plain_ones", Need::Etcd);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));
+    command.args(["secure", "--rounds=1", "--clients=4", "--keys=300", "--duration=600ms"]);
+    command.args((!with_etcd).then_some("--without-etcd")).arg("-ojson");
+    command.arg("--kvnode").arg(binaries::path("kvnode")).arg("--dir").arg(directory.path());
+    let report = json(&command.output().unwrap());
+    let rows = list(&report, "rows");
+    assert_eq!(rows.len(), if with_etcd { 16 } else { 6 }, "{report}");
+    assert_loads_without_errors(rows, if with_etcd { 8 } else { 4 });
+    let ratios = [
+        ["quorate, secure / plain", "secure quorate", "plain quorate"],
+        ["etcd, secure / plain", "secure etcd", "plain etcd"],
+        ["plain, quorate / etcd", "plain quorate", "plain etcd"],
+        ["secure, quorate / etcd", "secure quorate", "secure etcd"],
+    ];
+    for names in ratios.iter().filter(|names| with_etcd || !names[0].contains("etcd")) {
+        for trial in ["puts", "gets"] {
+            let [ratio, this, base] =
+                names.map(|it| format!("{trial} per second, 4 clients: {it}"));
+            assert_ratio(rows, &ratio, &this, &base);
+        }
+    }
+    assert_nothing_is_left(directory.path());
+}
+
+#[test]
+#[ignore = "full tier"]
 fn crdt_updates_are_compared_with_puts() {
     slots::run_alone();
     let directory = directory();

@@ -7,6 +7,7 @@ mod expiry;
 mod gray;
 mod overload;
 mod scale;
+mod secure;
 mod size;
 mod table;
 mod transactions;
@@ -27,6 +28,7 @@ pub(super) use self::expiry::ExpiryArgs;
 pub(super) use self::gray::{GrayArgs, GrayFault};
 pub(super) use self::overload::{OverloadArgs, OverloadKind};
 pub(super) use self::scale::ScaleArgs;
+pub(super) use self::secure::SecureArgs;
 pub(super) use self::size::{LoadArgs, SizeArgs};
 pub(super) use self::table::TableArgs;
 pub(super) use self::transactions::TxnArgs;
@@ -223,6 +225,14 @@ pub(super) enum Command {
     /// Requests rotate over the nodes. A list reads all keys in pages of 500, once from each node.
     /// The outage is the longest gap between acknowledged puts when the leader gets SIGKILL.
     Etcd(EtcdApiArgs),
+    /// Compare puts and gets with etcd's, with and without TLS and authentication
+    ///
+    /// Each round has a plain and a secure cluster of each store, in alternating order. Bare
+    /// clients rotate over the nodes, and values have 256 bytes. In a secure cluster, clients use
+    /// TLS and peers use mutual TLS, with ECDSA P-256 certificates. Each request has the login
+    /// token of a user who may read and write one prefix. etcd has its default kind of token and,
+    /// if it has --listen-client-http-urls, a port that serves only gRPC.
+    Secure(SecureArgs),
     /// Measure backups, restores and mirrors by running kvctl
     ///
     /// Values are 256 random bytes, and backups go to a directory beside the servers' data. Times

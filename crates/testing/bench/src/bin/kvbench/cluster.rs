@@ -8,6 +8,7 @@ mod faults;
 mod noop;
 mod proxy;
 mod quorate;
+mod security;
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -16,14 +17,18 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use quorate_testkit::ports;
+use quorate_tls::Dialer;
 use tempfile::TempDir;
+use tonic::transport::{Channel, Endpoint};
 
 use self::faults::Faults;
 use self::proxy::DelayProxy;
+use self::security::NodeTls;
 use super::error::KvbenchError;
 use super::http;
 use super::process::ServerProcess;
 use super::quota::{Quota, Quotas};
+use super::store::Headers;
 use super::trial::Servers;
 use super::usage::{self, Usage};
 
@@ -88,6 +93,9 @@ pub(super) struct ClusterSetup {
     pub(super) namespaces: bool,
     /// Whether each node has a disk whose syncs can be delayed.
     pub(super) slow_disks: bool,
+    /// Whether clients and peers use TLS, and clients need a token. Such a cluster cannot restart
+    /// or add nodes, and has no etcd listeners of Quorate.
+    pub(super) secure: bool,
     /// The parent of the clusters' temporary directories.
     pub(super) directory: PathBuf,
 }
@@ -98,8 +106,12 @@ struct NodeAddresses {
     client: String,
     peer: String,
     metrics: String,
-    /// Quorate's etcd listener.
+    /// Quorate's etcd listener, or the HTTP listener of an etcd with TLS.
     etcd: String,
+    /// The node's certificate, if the cluster is secure.
+    tls: Option<NodeTls>,
+    /// Connects to `client`.
+    dialer: Dialer,
     /// The proxy in front of `peer`, if a delay is configured.
     proxy: Option<DelayProxy>,
     _leases: Vec<ports::Port>,
@@ -109,6 +121,12 @@ impl NodeAddresses {
     /// Returns the address that peers connect to.
     fn advertised(&self) -> String {
         self.proxy.as_ref().map_or_else(|| self.peer.clone(), |proxy| proxy.address.to_string())
+    }
+
+    /// Connects to the client address.
+    async fn connect(&self) -> Result<Channel, tonic::transport::Error> {
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.client))?;
+        self.dialer.connect(&endpoint).await
     }
 }
 
@@ -128,6 +146,7 @@ pub(super) struct Cluster {
     kind: StoreKind,
     /// The number of Quorate shards.
     shards: u32,
+    headers: Headers,
     // Field order matters: the processes must exit before their cgroups and directory are deleted.
     nodes: Vec<Node>,
     quotas: Option<Quotas>,
@@ -147,7 +166,13 @@ impl Cluster {
         let directory = temporary_directory(setup)?;
         let mut faults = Faults::default();
         let addresses = lease(setup, &mut faults);
-        let addresses = addresses.map_err(KvbenchError::io("cannot reserve addresses"))?;
+        let mut addresses = addresses.map_err(KvbenchError::io("cannot reserve addresses"))?;
+        if setup.secure {
+            let issued = security::issue(directory.path(), &mut addresses);
+            issued
+                .map_err(std::io::Error::other)
+                .map_err(KvbenchError::io("cannot issue certificates"))?;
+        }
         for id in (1..=addresses.len()).filter(|_| setup.slow_disks) {
             let mounted = faults.add_disk(directory.path(), &data(directory.path(), id));
             mounted.map_err(KvbenchError::io("cannot mount a FUSE file system"))?;
@@ -163,6 +188,7 @@ impl Cluster {
         let mut cluster = Cluster {
             kind,
             shards,
+            headers: Headers::default(),
             nodes: Vec::new(),
             quotas: None,
             faults,
@@ -176,6 +202,10 @@ impl Cluster {
             quorate::create_etcd_keyspace(&cluster.nodes[0].addresses).await?;
             cluster.shards += 1;
             cluster.wait_ready().await?;
+        }
+        if setup.secure {
+            let node = &cluster.nodes[0].addresses;
+            cluster.headers = Box::pin(security::enable_auth(kind, node)).await?;
         }
         Ok(cluster)
     }
@@ -374,6 +404,16 @@ impl Cluster {
         KvbenchError::io(format!("cannot read the metrics of node {node} of {}", self.kind.name()))
     }
 
+    /// Returns the dialer for the client addresses.
+    pub(super) fn dialer(&self) -> &Dialer {
+        &self.nodes[0].addresses.dialer
+    }
+
+    /// Returns the headers for the requests of stubs.
+    pub(super) fn headers(&self) -> Headers {
+        self.headers.clone()
+    }
+
     /// Returns the client addresses, as `host:port`.
     pub(super) fn endpoints(&self) -> Vec<String> {
         let address = |node: &Node| match self.kind {
@@ -412,7 +452,10 @@ impl Servers for Cluster {
     }
 
     async fn syncs(&self) -> Result<f64, KvbenchError> {
-        let Some(name) = self.kind.syncs() else { return Ok(0.0) };
+        // With TLS, Quorate serves its metrics only over HTTPS, so such trials report no syncs.
+        let Some(name) = self.kind.syncs().filter(|_| !self.dialer().has_tls()) else {
+            return Ok(0.0);
+        };
         self.total(name).await
     }
 
@@ -458,6 +501,8 @@ fn lease(setup: &ClusterSetup, faults: &mut Faults) -> std::io::Result<Vec<NodeA
             peer: address(1),
             metrics: address(2),
             etcd: address(3),
+            tls: None,
+            dialer: Dialer::default(),
             proxy: setup.delay.map(|delay| DelayProxy::start(address(1), delay)).transpose()?,
             _leases: four.to_vec(),
         })

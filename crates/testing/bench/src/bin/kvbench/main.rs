@@ -12,6 +12,7 @@
 //! | `crdt` | Updates of CRDT keyspaces, compared with puts |
 //! | `watch` | Watches, leases and the cost of the change history |
 //! | `etcd_api` | Quorate's etcd API, compared with etcd |
+//! | `secure` | Puts and gets with TLS and authentication, compared with etcd |
 //! | `backup` | Backups, restores and mirrors |
 //! | `expiry` | How soon keys and leases expire, and what that costs other writes |
 //! | `size` | Throughput, memory, disk and restart time as the data grows |
@@ -67,6 +68,7 @@ mod report;
 mod rounds;
 mod samples;
 mod scale;
+mod secure;
 mod size;
 mod stats;
 mod store;
@@ -129,6 +131,10 @@ fn run(args: &Args) -> Result<(), KvbenchError> {
             let setup = args.setup()?;
             measure_quantities(&setup, args.common.output, etcd_api::run(args, &setup))
         }
+        Some(Command::Secure(args)) => {
+            let setup = args.setup()?;
+            measure_quantities(&setup, args.common.output, secure::run(args, &setup))
+        }
         Some(Command::Backup(args)) => {
             let setup = args.common.setup(args.shards, None)?;
             measure_quantities(&setup, args.common.output, backup::run(args, &setup))
@@ -168,7 +174,7 @@ fn make_table(args: &TableArgs) -> Result<(), KvbenchError> {
     })
 }
 
-/// Runs `kvbench txn`, `watch`, `etcd`, `backup`, `expiry` or `load`.
+/// Runs `kvbench txn`, `watch`, `etcd`, `secure`, `backup`, `expiry` or `load`.
 fn measure_quantities(
     setup: &ClusterSetup,
     output: Output,

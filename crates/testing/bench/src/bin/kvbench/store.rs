@@ -7,7 +7,7 @@ mod native;
 use bytes::Bytes;
 use quorate_client::api::{CommitResponse, Program, TxnOperation};
 use quorate_client::txn;
-use tonic::metadata::MetadataValue;
+use tonic::metadata::AsciiMetadataValue;
 
 pub(super) use bare::Bare;
 pub(super) use etcd::Etcd;
@@ -87,11 +87,29 @@ pub(super) trait StoreClient: Clone + Send + 'static {
     ) -> impl Future<Output = Result<u64, OperationError>> + Send;
 }
 
-/// Gives a request of the generated stubs its deadline of 20 s.
-fn timed<T>(message: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.metadata_mut().insert("grpc-timeout", MetadataValue::from_static("20S"));
-    request
+/// The headers that generated stubs send: a deadline of 20 s, and optionally a token.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Headers {
+    token: Option<(&'static str, AsciiMetadataValue)>,
+}
+
+impl Headers {
+    /// Returns headers with a token in the header `name`.
+    ///
+    /// # Errors
+    /// The value is not valid in a header.
+    pub(super) fn with_token(name: &'static str, value: &str) -> Result<Headers, OperationError> {
+        Ok(Headers { token: Some((name, value.parse::<AsciiMetadataValue>()?)) })
+    }
+
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        request.metadata_mut().insert("grpc-timeout", AsciiMetadataValue::from_static("20S"));
+        if let Some((name, value)) = &self.token {
+            request.metadata_mut().insert(*name, value.clone());
+        }
+        request
+    }
 }
 
 /// Returns a Quorate transaction that writes these keys.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_client::{Client, ClientConfig};
+use quorate_tls::Dialer;
 use tonic::transport::{Channel, Endpoint};
 
 use super::cluster::{Cluster, ClusterSetup, StoreKind};
@@ -77,8 +78,9 @@ impl Testbed {
     ) -> Result<(), KvbenchError> {
         let endpoints = self.cluster.endpoints();
         name.clone_into(&mut self.name);
-        self.channels = connect(&endpoints, connections).await?;
-        if self.kind == StoreKind::Quorate {
+        self.channels = dial(self.cluster.dialer(), &endpoints, connections).await?;
+        // Only bare clients measure a secure cluster.
+        if self.kind == StoreKind::Quorate && !self.cluster.dialer().has_tls() {
             self.natives = native(&endpoints, connections)?;
         }
         Ok(())
@@ -150,7 +152,7 @@ impl Testbed {
                 AnyClient::Etcd(self.etcd_client())
             }
             (StoreKind::Quorate, ClientKind::Bare) => {
-                AnyClient::Bare(Bare::new(self.channels.clone()))
+                AnyClient::Bare(Bare::new(self.channels.clone(), self.cluster.headers()))
             }
             (StoreKind::Quorate, ClientKind::Native) => {
                 AnyClient::Native(Native::new(self.natives.clone()))
@@ -160,7 +162,7 @@ impl Testbed {
 
     /// Returns an etcd client, for a cluster that speaks that API.
     pub(super) fn etcd_client(&self) -> Etcd {
-        Etcd::new(self.channels.clone())
+        Etcd::new(self.channels.clone(), self.cluster.headers())
     }
 
     /// Repeats a linearizable read of a key until it succeeds.
@@ -210,6 +212,15 @@ impl Testbed {
 
 /// Opens `each` connections to every node, ordered so that neighbours go to different nodes.
 pub(super) async fn connect(endpoints: &[String], each: u32) -> Result<Vec<Channel>, KvbenchError> {
+    dial(&Dialer::default(), endpoints, each).await
+}
+
+/// Like [`connect`], with TLS if the dialer has it.
+pub(super) async fn dial(
+    dialer: &Dialer,
+    endpoints: &[String],
+    each: u32,
+) -> Result<Vec<Channel>, KvbenchError> {
     let mut channels = Vec::new();
     for _ in 0..each {
         for address in endpoints {
@@ -219,7 +230,7 @@ pub(super) async fn connect(endpoints: &[String], each: u32) -> Result<Vec<Chann
                 ))
             };
             let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(context)?;
-            channels.push(endpoint.connect().await.map_err(context)?);
+            channels.push(dialer.connect(&endpoint).await.map_err(context)?);
         }
     }
     Ok(channels)

@@ -2,13 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{ClusterSetup, NodeAddresses, create_data_dir};
+use super::{ClusterSetup, NodeAddresses, create_data_dir, run};
 use crate::error::KvbenchError;
 use crate::http;
 
 /// etcd's backend quota in bytes. A long run would exceed the default of 2 GiB, and raising it
 /// costs nothing.
 const QUOTA: u64 = 32 << 30;
+
+/// Moves etcd's HTTP API to another port. Without it, gRPC with TLS goes through Go's slower HTTP
+/// server. etcd has the flag since 3.5.8, and recommends it for production.
+const HTTP_FLAG: &str = "listen-client-http-urls";
 
 /// Creates each node's directory and returns its binary and arguments.
 ///
@@ -20,25 +24,39 @@ pub(super) fn commands(
 ) -> Result<Vec<(PathBuf, Vec<String>)>, KvbenchError> {
     let missing = || KvbenchError::Usage("no etcd binary specified (--etcd)".to_owned());
     let program = setup.etcd.clone().ok_or_else(missing)?;
+    let scheme = if setup.secure { "https" } else { "http" };
+    let has_http_port = setup.secure && run(&program, &["--help"])?.contains(HTTP_FLAG);
     let all: Vec<String> = (1..)
         .zip(addresses)
-        .map(|(id, at): (usize, _)| format!("n{id}=http://{}", at.advertised()))
+        .map(|(id, at): (usize, _)| format!("n{id}={scheme}://{}", at.advertised()))
         .collect();
     let command = |(id, at): (usize, &NodeAddresses)| {
         let data = create_data_dir(home, id)?;
-        let flags = [
+        let mut flags = vec![
             ("name", format!("n{id}")),
             ("data-dir", data),
-            ("listen-client-urls", format!("http://{}", at.client)),
-            ("advertise-client-urls", format!("http://{}", at.client)),
-            ("listen-peer-urls", format!("http://{}", at.peer)),
-            ("initial-advertise-peer-urls", format!("http://{}", at.advertised())),
+            ("listen-client-urls", format!("{scheme}://{}", at.client)),
+            ("advertise-client-urls", format!("{scheme}://{}", at.client)),
+            ("listen-peer-urls", format!("{scheme}://{}", at.peer)),
+            ("initial-advertise-peer-urls", format!("{scheme}://{}", at.advertised())),
             ("listen-metrics-urls", format!("http://{}", at.metrics)),
             ("initial-cluster", all.join(",")),
             ("initial-cluster-state", "new".to_owned()),
             ("initial-cluster-token", "kvbench".to_owned()),
             ("quota-backend-bytes", QUOTA.to_string()),
         ];
+        if let Some(tls) = &at.tls {
+            let files = [
+                ("cert-file", &tls.certificate),
+                ("key-file", &tls.key),
+                ("peer-cert-file", &tls.certificate),
+                ("peer-key-file", &tls.key),
+                ("peer-trusted-ca-file", &tls.authority),
+            ];
+            flags.extend(files.map(|(name, file)| (name, file.display().to_string())));
+            flags.push(("peer-client-cert-auth", "true".to_owned()));
+        }
+        flags.extend(has_http_port.then(|| (HTTP_FLAG, format!("https://{}", at.etcd))));
         let flags = flags.into_iter().map(|(name, value)| format!("--{name}={value}"));
         Ok((program.clone(), flags.collect()))
     };

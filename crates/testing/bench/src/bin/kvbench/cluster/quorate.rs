@@ -7,7 +7,6 @@ use std::time::Duration;
 use quorate_client::api::cluster_client::ClusterClient;
 use quorate_client::api::{GetStatusRequest, GetStatusResponse, ReplicaRole};
 use quorate_client::{Client, ClientConfig};
-use tonic::transport::Endpoint;
 
 use super::{ClusterSetup, NodeAddresses, READY_TIMEOUT, StoreKind, create_data_dir, run};
 use crate::error::KvbenchError;
@@ -62,6 +61,10 @@ pub(super) fn command(
     flags.extend((setup.shards > 0).then(|| ("shards", setup.shards.to_string())));
     flags.extend(setup.log_store.iter().map(|store| ("log-store", store.clone())));
     flags.extend(setup.memory.map(|memory| ("memory", memory.to_owned())));
+    if let Some(tls) = &at.tls {
+        let files = [("cert", &tls.certificate), ("key", &tls.key), ("peer-ca", &tls.authority)];
+        flags.extend(files.map(|(name, file)| (name, file.display().to_string())));
+    }
     if kind == StoreKind::QuorateEtcd {
         flags.push(("etcd-listen", format!("{}={ETCD_KEYSPACE}", at.etcd)));
     }
@@ -80,7 +83,7 @@ pub(super) async fn find_unready(
 ) -> Option<(usize, String)> {
     let mut led = BTreeSet::new();
     for (at, node) in addresses.iter().enumerate() {
-        let Some(status) = status(&node.client).await else {
+        let Some(status) = status(node).await else {
             return Some((at, "does not respond".to_owned()));
         };
         if !status.ready {
@@ -100,7 +103,7 @@ pub(super) async fn find_overloaded(
 ) -> Option<(usize, String)> {
     let share = (shards as usize).div_ceil(addresses.len());
     for (at, node) in addresses.iter().enumerate() {
-        let Some(status) = status(&node.client).await else {
+        let Some(status) = status(node).await else {
             return Some((at, "does not respond".to_owned()));
         };
         let led = led_by(&status).filter(|shard| *shard != 0).count();
@@ -125,7 +128,7 @@ pub(super) async fn create_etcd_keyspace(node: &NodeAddresses) -> Result<(), Kvb
 
 /// Whether a node leads a shard.
 pub(super) async fn leads(addresses: &NodeAddresses, shard: u32) -> bool {
-    let status = status(&addresses.client).await.unwrap_or_default();
+    let status = status(addresses).await.unwrap_or_default();
     led_by(&status).any(|led| led == u64::from(shard))
 }
 
@@ -135,11 +138,10 @@ fn led_by(status: &GetStatusResponse) -> impl Iterator<Item = u64> {
     led.map(|one| one.shard)
 }
 
-async fn status(address: &str) -> Option<GetStatusResponse> {
+async fn status(node: &NodeAddresses) -> Option<GetStatusResponse> {
     let ask = async {
-        let channel = Endpoint::from_shared(format!("http://{address}")).ok()?.connect().await;
-        let mut node = ClusterClient::new(channel.ok()?);
-        Some(node.get_status(GetStatusRequest::default()).await.ok()?.into_inner())
+        let mut stub = ClusterClient::new(node.connect().await.ok()?);
+        Some(stub.get_status(GetStatusRequest::default()).await.ok()?.into_inner())
     };
     tokio::time::timeout(STATUS_TIMEOUT, ask).await.ok()?
 }

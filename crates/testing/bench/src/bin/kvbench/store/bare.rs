@@ -10,8 +10,8 @@ use quorate_client::api::{
 use tonic::transport::Channel;
 
 use super::{
-    Freshness, OperationError, ReadResult, RoundRobin, StoreClient, absent, check_applied,
-    program_of, put_concurrently, revision_mismatch, timed,
+    Freshness, Headers, OperationError, ReadResult, RoundRobin, StoreClient, absent, check_applied,
+    program_of, put_concurrently, revision_mismatch,
 };
 
 /// A bare Quorate client.
@@ -19,14 +19,15 @@ use super::{
 pub(crate) struct Bare {
     keys: RoundRobin<KvClient<Channel>>,
     transactions: RoundRobin<TxnClient<Channel>>,
+    headers: Headers,
 }
 
 impl Bare {
     /// `channels` must not be empty.
-    pub(crate) fn new(channels: Vec<Channel>) -> Bare {
+    pub(crate) fn new(channels: Vec<Channel>, headers: Headers) -> Bare {
         let transactions = RoundRobin::new(channels.iter().cloned().map(TxnClient::new).collect());
         let keys = RoundRobin::new(channels.into_iter().map(KvClient::new).collect());
-        Bare { keys, transactions }
+        Bare { keys, transactions, headers }
     }
 }
 
@@ -38,7 +39,7 @@ impl StoreClient for Bare {
 
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
         let request = PutRequest { key, value, ..PutRequest::default() };
-        let response = self.keys.next().put(timed(request)).await;
+        let response = self.keys.next().put(self.headers.request(request)).await;
         response.map(drop).map_err(OperationError::from)
     }
 
@@ -48,7 +49,9 @@ impl StoreClient for Bare {
 
     async fn transact(&mut self, puts: [(Bytes, Bytes); 2]) -> Result<(), OperationError> {
         let request = CommitRequest { program: Some(program_of(puts)), ..CommitRequest::default() };
-        check_applied(self.transactions.next().commit(timed(request)).await?.get_ref())
+        check_applied(
+            self.transactions.next().commit(self.headers.request(request)).await?.get_ref(),
+        )
     }
 
     async fn get(
@@ -62,7 +65,7 @@ impl StoreClient for Bare {
             read
         });
         let request = GetRequest { key: key.clone(), read, ..GetRequest::default() };
-        let response = self.keys.next().get(timed(request)).await;
+        let response = self.keys.next().get(self.headers.request(request)).await;
         let response = response.map_err(OperationError::from)?.into_inner();
         let (value, revision) = (response.value, response.revision);
         if response.found { Ok(ReadResult { value, revision }) } else { Err(absent(&key)) }
@@ -77,14 +80,14 @@ impl StoreClient for Bare {
         let expect = Some(Condition { expect: Some(condition::Expect::Revision(revision)) });
         let rest = CompareAndSetRequest::default();
         let request = CompareAndSetRequest { key: key.clone(), value, expect, ..rest };
-        let response = self.keys.next().compare_and_set(timed(request)).await;
+        let response = self.keys.next().compare_and_set(self.headers.request(request)).await;
         let response = response.map_err(OperationError::from)?.into_inner();
         if response.applied { Ok(response.revision) } else { Err(revision_mismatch(&key)) }
     }
 
     async fn scan(&mut self, from: Bytes, rows: u64) -> Result<u64, OperationError> {
         let request = ScanRequest { start: from, limit: rows, ..ScanRequest::default() };
-        let responses = self.keys.next().scan(timed(request)).await;
+        let responses = self.keys.next().scan(self.headers.request(request)).await;
         let responses = responses.map_err(OperationError::from);
         let mut responses = responses?.into_inner();
         let mut count = 0;

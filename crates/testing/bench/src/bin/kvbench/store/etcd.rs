@@ -10,8 +10,8 @@ use quorate_proto::etcdserverpb::{
 use tonic::transport::Channel;
 
 use super::{
-    Freshness, OperationError, ReadResult, RoundRobin, StoreClient, absent, revision_mismatch,
-    timed,
+    Freshness, Headers, OperationError, ReadResult, RoundRobin, StoreClient, absent,
+    revision_mismatch,
 };
 
 /// A bare etcd client.
@@ -19,24 +19,25 @@ use super::{
 pub(crate) struct Etcd {
     keys: RoundRobin<KvClient<Channel>>,
     maintenance: RoundRobin<MaintenanceClient<Channel>>,
+    headers: Headers,
     /// The revision of this client's last compaction.
     compacted: i64,
 }
 
 impl Etcd {
     /// `channels` must not be empty.
-    pub(crate) fn new(channels: Vec<Channel>) -> Etcd {
+    pub(crate) fn new(channels: Vec<Channel>, headers: Headers) -> Etcd {
         let maintenance = channels.iter().cloned().map(MaintenanceClient::new).collect();
         let client = |channel| KvClient::new(channel).max_decoding_message_size(usize::MAX);
         let keys = RoundRobin::new(channels.into_iter().map(client).collect());
-        Etcd { keys, maintenance: RoundRobin::new(maintenance), compacted: 0 }
+        Etcd { keys, maintenance: RoundRobin::new(maintenance), headers, compacted: 0 }
     }
 
     /// Reads a range from one node in pages at one revision, and returns the number of keys.
     pub(crate) async fn list(&mut self, mut page: RangeRequest) -> Result<u64, OperationError> {
         let (mut node, mut keys) = (self.keys.next().clone(), 0);
         loop {
-            let response = node.range(timed(page.clone())).await?.into_inner();
+            let response = node.range(self.headers.request(page.clone())).await?.into_inner();
             keys += response.kvs.len() as u64;
             let Some(last) = response.kvs.last().filter(|_| response.more) else { return Ok(keys) };
             page.key = [&last.key[..], &[0]].concat().into();
@@ -75,8 +76,11 @@ impl StoreClient for Etcd {
     }
 
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OperationError> {
-        let response =
-            self.keys.next().put(timed(PutRequest { key, value, ..PutRequest::default() })).await;
+        let response = self
+            .keys
+            .next()
+            .put(self.headers.request(PutRequest { key, value, ..PutRequest::default() }))
+            .await;
         response.map(drop).map_err(OperationError::from)
     }
 
@@ -89,8 +93,11 @@ impl StoreClient for Etcd {
             }))
         };
         let success = bundle.into_iter().map(|pair| RequestOp { request: put(pair) }).collect();
-        let response =
-            self.keys.next().txn(timed(TxnRequest { success, ..TxnRequest::default() })).await;
+        let response = self
+            .keys
+            .next()
+            .txn(self.headers.request(TxnRequest { success, ..TxnRequest::default() }))
+            .await;
         response.map(drop).map_err(OperationError::from)
     }
 
@@ -105,7 +112,7 @@ impl StoreClient for Etcd {
     ) -> Result<ReadResult, OperationError> {
         let serializable = freshness == Freshness::Stale;
         let request = RangeRequest { key: key.clone(), serializable, ..RangeRequest::default() };
-        let response = self.keys.next().range(timed(request)).await;
+        let response = self.keys.next().range(self.headers.request(request)).await;
         let response = response.map_err(OperationError::from)?.into_inner();
         let found = response.kvs.into_iter().next().ok_or_else(|| absent(&key))?;
         Ok(ReadResult { value: found.value, revision: found.mod_revision.cast_unsigned() })
@@ -135,7 +142,7 @@ impl StoreClient for Etcd {
         });
         let request =
             TxnRequest { compare, success: vec![RequestOp { request: Some(put) }], failure };
-        let response = self.keys.next().txn(timed(request)).await;
+        let response = self.keys.next().txn(self.headers.request(request)).await;
         let response = response.map_err(OperationError::from)?.into_inner();
         let revision = response.header.unwrap_or_default().revision.cast_unsigned();
         if response.succeeded { Ok(revision) } else { Err(revision_mismatch(&key)) }
@@ -145,7 +152,7 @@ impl StoreClient for Etcd {
         // A range end of `\0` means no upper bound.
         let (range_end, limit) = (Bytes::from_static(b"\0"), rows.cast_signed());
         let request = RangeRequest { key: from, range_end, limit, ..RangeRequest::default() };
-        let response = self.keys.next().range(timed(request)).await;
+        let response = self.keys.next().range(self.headers.request(request)).await;
         let response = response.map_err(OperationError::from)?;
         Ok(response.into_inner().kvs.len() as u64)
     }

@@ -14,7 +14,7 @@ use super::subject::Subject;
 use super::{Figure, Result};
 use crate::args::WatchArgs;
 use crate::cluster::Cluster;
-use crate::store::{Etcd, OperationError, StoreClient};
+use crate::store::{Etcd, Headers, OperationError, StoreClient};
 use crate::trial::Servers;
 
 const PREFIX: &str = "lease/";
@@ -67,7 +67,7 @@ async fn etcd(
     };
     for_each_key(args, grant).await?;
     let cpu = hold(cluster, args).await?;
-    let keys = Etcd::new(vec![leader.clone()]).scan(PREFIX.into(), 0).await?;
+    let keys = Etcd::new(vec![leader.clone()], Headers::default()).scan(PREFIX.into(), 0).await?;
     Ok(vec![expired(args, keys), cpu])
 }
 
