@@ -150,6 +150,8 @@ struct Inner {
     writes: AtomicU64,
     /// Total pages moved by [`Database::compact`].
     collected: AtomicU64,
+    /// See [`Database::skipped_rows`].
+    skipped_rows: AtomicU64,
     bytes_per_access: usize,
     partition_bytes: u64,
     are_tables_enabled: AtomicBool,
@@ -212,6 +214,7 @@ impl Database {
             tree_list: TreeList::default(),
             writes: AtomicU64::new(0),
             collected: AtomicU64::new(0),
+            skipped_rows: AtomicU64::new(0),
             bytes_per_access: tree::bytes_per_access(options.cache_bytes),
             partition_bytes: options.partition_bytes,
             are_tables_enabled: AtomicBool::new(false),
@@ -262,6 +265,17 @@ impl Database {
     /// See [`DatabaseOptions::partition_bytes`].
     pub(crate) fn partition_bytes(&self) -> u64 {
         self.0.partition_bytes
+    }
+
+    /// Returns about how many tombstones and deleted rows the scans and counts of all shards have
+    /// skipped. Those that are few or scattered among live rows are left out.
+    #[must_use]
+    pub fn skipped_rows(&self) -> u64 {
+        self.0.skipped_rows.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn add_skipped_rows(&self, rows: u64) {
+        self.0.skipped_rows.fetch_add(rows, Ordering::Relaxed);
     }
 
     /// Opens the tree `name`, creating it if it does not exist. A new tree is durable after the

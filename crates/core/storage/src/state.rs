@@ -21,6 +21,8 @@
 //! **Readers** use an atomically replaced view and never wait for more than one entry's writes
 //! ([`ShardReader`]). A pin keeps the state of one index readable ([`ScanPin`]).
 //!
+//! **Deleted rows** are removed early if they slow down readers (see `skips`).
+//!
 //! **An install** writes a new tree and switches to it by the header (see [`snapshot`]).
 //!
 //! **Damage** to a block affects only the reads that need it (see `repair`).
@@ -53,6 +55,7 @@ mod rewrite;
 mod scan;
 mod scan_pin;
 mod scavenge;
+mod skips;
 pub(crate) mod snapshot;
 mod store;
 mod stored;

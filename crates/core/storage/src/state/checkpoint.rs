@@ -104,7 +104,8 @@ impl CheckpointJob {
         let writes_tables = garbage.converted
             || !to_tables.is_empty()
             || patch.is_some()
-            || old.tables.needs_rewrite(old.tree());
+            || old.tables.needs_rewrite(old.tree())
+            || old.tables.removable_skips(old.tree()) > 0;
         if !writes_tables && to_versions.is_empty() {
             return Ok(stored);
         }

@@ -16,6 +16,8 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::budget::{DeltaBudget, SizeChange};
 use super::header::AppliedState;
 use super::page::{PAGE_BYTES, PAGE_ROWS, Page, RowSpan};
+use super::skips::SkipCount;
+use crate::database::Database;
 use crate::error::{Result, StorageError};
 use crate::keys::{RowKey, RowKind};
 
@@ -286,6 +288,7 @@ impl LayerRows {
 #[derive(Debug)]
 pub(crate) struct Layer {
     rows: RwLock<LayerRows>,
+    pub(super) skips: SkipCount,
     budget: Arc<DeltaBudget>,
 }
 
@@ -300,7 +303,7 @@ impl Layer {
             large: 0,
             values: 0,
         };
-        Layer { rows: RwLock::new(rows), budget }
+        Layer { rows: RwLock::new(rows), skips: SkipCount::default(), budget }
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, LayerRows> {
@@ -319,14 +322,15 @@ impl Layer {
 
     /// Returns the rows that it creates in `span` less those that it deletes, as of a pinned
     /// `index`. Blocks apply for one page at a time.
-    pub(crate) fn added_rows(&self, span: &RowSpan, index: u64) -> i64 {
-        let (mut rest, mut added) = (Some(span.clone()), 0);
+    pub(crate) fn added_rows(&self, database: &Database, span: &RowSpan, index: u64) -> i64 {
+        let (mut rest, mut added, mut tombstones) = (Some(span.clone()), 0, 0);
         while let Some(span) = rest.take() {
             let rows = self.read();
             for (visited, key) in rows.order.range::<RowKey, _>(span.bounds()).enumerate() {
                 let chain = &rows.map[key];
                 if let Some(Version { record, .. }) = chain.at(index) {
                     added += i64::from(record.is_some()) - i64::from(chain.replaces.is_some());
+                    tombstones += u64::from(record.is_none());
                 }
                 if visited == VISITED_MAX {
                     rest = span.after(key.clone(), false);
@@ -334,6 +338,7 @@ impl Layer {
                 }
             }
         }
+        self.skips.add(database, tombstones);
         added
     }
 

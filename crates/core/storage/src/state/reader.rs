@@ -104,6 +104,14 @@ impl ShardReader {
         self.shared.view.load().stored.needs_compaction()
     }
 
+    /// Returns whether deleted rows cost scans and counts more than their removal by
+    /// [`ShardStore::freeze_to_compact`](super::ShardStore::freeze_to_compact) would, or a large
+    /// part of the keys has been deleted since the last checkpoint.
+    #[must_use]
+    pub fn is_slowed_by_deletions(&self) -> bool {
+        self.shared.view.load().is_slowed_by_deletions()
+    }
+
     /// Returns the last applied entry: a read that begins now sees all effects up to it, and maybe
     /// some of the entries that are being applied.
     #[must_use]

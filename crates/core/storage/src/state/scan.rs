@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::iter::FusedIterator;
+use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use super::delta::Layer;
 use super::interrupt;
 use super::page::{PAGE_ENTRIES, PAGE_ROWS, Page, RowSpan};
 use super::scan_pin::ScanPin;
+use super::skips::SKIPS_MIN;
 use crate::error::Result;
 use crate::keys::{RowKey, RowKind};
 
@@ -80,6 +82,8 @@ pub struct Scan {
     reverse: bool,
     /// In the order of precedence.
     sources: Vec<Source>,
+    /// The deleted rows since the last live one that are not counted as skips yet.
+    uncounted: u64,
 }
 
 impl Scan {
@@ -95,7 +99,7 @@ impl Scan {
             rows_max: PAGE_ROWS,
         };
         let sources = pin.view().layers().cloned().map(Some).chain([None]).map(source).collect();
-        Scan { pin, reverse, sources }
+        Scan { pin, reverse, sources, uncounted: 0 }
     }
 
     /// Returns the pin, to look up other rows at the same index.
@@ -115,12 +119,33 @@ impl Scan {
         let next = keys.min_by(|(_, a), (_, b)| if self.reverse { b.cmp(a) } else { a.cmp(b) });
         let Some((first, _)) = next else { return Ok(None) };
         let row = self.sources[first].buffer.pop_front();
+        let mut hides_stored = false;
         for later in &mut self.sources[first + 1..] {
             if later.buffer.front().map(|(key, _)| key) == row.as_ref().map(|(key, _)| key) {
                 later.buffer.pop_front();
+                hides_stored = later.layer.is_none();
             }
         }
+        match &row {
+            Some((key, None)) => self.count_skip(first, key, hides_stored),
+            _ => self.uncounted = 0,
+        }
         Ok(row)
+    }
+
+    /// Counts a tombstone of the source at `position`. The last of a batch stands for all of it.
+    fn count_skip(&mut self, position: usize, key: &RowKey, hides_stored: bool) {
+        self.uncounted += 1;
+        if self.uncounted < SKIPS_MIN {
+            return;
+        }
+        let (skips, stored) = (mem::take(&mut self.uncounted), &self.pin.view().stored);
+        if let Some(layer) = &self.sources[position].layer {
+            layer.skips.add(stored.tree().database(), skips);
+        }
+        if hides_stored && stored.is_in_tables(key) {
+            stored.tables.add_skips(stored.tree(), key, skips);
+        }
     }
 
     fn step(&mut self) -> Result<Option<(RowKey, Bytes)>> {
@@ -176,7 +201,8 @@ impl ScanPin {
         if stored.boundary.is_some() || span.is_empty() {
             return self.scan(range, false).try_fold(0, |count, row| row.map(|_| count + 1));
         }
-        let added = self.view().layers().map(|layer| layer.added_rows(&span, self.index().0));
+        let (database, index) = (stored.tree().database(), self.index().0);
+        let added = self.view().layers().map(|layer| layer.added_rows(database, &span, index));
         Ok(stored.tables.count(stored.tree(), &span)?.saturating_add_signed(added.sum()))
     }
 }

@@ -453,10 +453,11 @@ impl ShardStore {
 
     /// Like [`ShardStore::freeze`], for a checkpoint that reclaims space or converts the layout
     /// even if nothing was applied. `None` unless the shard
-    /// [needs one](ShardReader::needs_compaction).
+    /// [needs one](ShardReader::needs_compaction) or
+    /// [is slowed by deletions](ShardReader::is_slowed_by_deletions).
     pub fn freeze_to_compact(&mut self) -> Option<CheckpointJob> {
         let convert_bytes = self.shared.database.partition_bytes() / 2;
-        let is_due = self.view.stored.needs_compaction();
+        let is_due = self.view.stored.needs_compaction() || self.view.is_slowed_by_deletions();
         (is_due && !self.is_frozen()).then(|| self.begin_checkpoint(convert_bytes))
     }
 

@@ -121,6 +121,22 @@ impl TableSet {
         self.partitions.iter().any(|it| policy.rewrites(&PartitionSizes::of(it)))
     }
 
+    /// Counts skips in the partition of `key`, whose rows a layer has deleted.
+    pub(crate) fn add_skips(&self, tree: &Tree, key: &RowKey, skips: u64) {
+        let position = position_of(&self.partitions, key, Partition::start);
+        if let Some(partition) = self.partitions.get(position) {
+            partition.skips.add(tree.database(), skips);
+        }
+    }
+
+    /// Returns the skips of the partitions that an update would rewrite because of them.
+    pub(crate) fn removable_skips(&self, tree: &Tree) -> u64 {
+        let policy = Policy::current(tree.database());
+        let skipped = self.partitions.iter().filter(|it| it.skips.get() > 0);
+        let sizes = skipped.map(PartitionSizes::of);
+        sizes.filter(|it| it.is_slow_to_read() && policy.can_rewrite(it)).map(|it| it.skips).sum()
+    }
+
     pub(crate) fn live_bytes(&self) -> u64 {
         self.partitions.iter().map(|partition| partition.live_bytes).sum()
     }
@@ -202,17 +218,23 @@ impl TableSet {
         let mut rest = self.partitions[span.overlapping(&self.partitions, Partition::start)].iter();
         while let Some(partition) = if reverse { rest.next_back() } else { rest.next() } {
             let mut merge = Merge::new(tree, &partition.tables, span, reverse);
+            let (mut tombstones, mut live) = (0, 0);
             while let Some((key, cell)) = merge.next_row()? {
                 visited += 1;
                 if let Some(record) = cell.into_record(tree)? {
+                    live += 1;
                     bytes += key.as_bytes().len() + record.len();
                     page.rows.push((key.clone(), Some(record)));
+                } else {
+                    tombstones += 1;
                 }
                 if page.rows.len() >= rows_max || bytes >= PAGE_BYTES || visited >= PAGE_ENTRIES {
+                    partition.count_skips(tree, tombstones, live);
                     page.rest = span.after(key, reverse);
                     return Ok(page);
                 }
             }
+            partition.count_skips(tree, tombstones, live);
         }
         Ok(page)
     }

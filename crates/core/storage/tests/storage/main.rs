@@ -20,6 +20,7 @@ mod sled_log;
 mod state_contract;
 mod state_crash;
 mod state_damage;
+mod state_deletions;
 mod state_new_rows;
 mod state_readers;
 mod state_repair;

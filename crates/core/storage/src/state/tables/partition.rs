@@ -11,6 +11,7 @@ use crate::database::Tree;
 use crate::error::Result;
 use crate::keys::{RowKey, RowKind};
 use crate::state::page::RowSpan;
+use crate::state::skips::SkipCount;
 
 /// The tables of the keys from [`Partition::start`] to the start of the next partition. The first
 /// partition also has those before its start.
@@ -21,11 +22,13 @@ pub(super) struct Partition {
     /// The size of the rows that no newer table replaces or deletes.
     pub(super) live_bytes: u64,
     pub(super) sections: OnceLock<Sections>,
+    /// The skips since it was last rewritten.
+    pub(super) skips: SkipCount,
 }
 
 impl Partition {
     pub(super) fn new(tables: Vec<Arc<Table>>, live_bytes: u64) -> Partition {
-        Partition { tables, live_bytes, sections: OnceLock::new() }
+        Partition { tables, live_bytes, sections: OnceLock::new(), skips: SkipCount::default() }
     }
 
     /// Returns the first key of its oldest table.
@@ -49,6 +52,11 @@ impl Partition {
         self.tables.iter().all(|table| table.last_key < *key)
     }
 
+    /// Counts the tombstones that a read has met, as far as they outnumber the live rows.
+    pub(super) fn count_skips(&self, tree: &Tree, tombstones: u64, live: u64) {
+        self.skips.add(tree.database(), tombstones.saturating_sub(live));
+    }
+
     /// Visits the keys of its live rows in `span`, in order.
     pub(super) fn visit_keys(
         &self,
@@ -58,13 +66,16 @@ impl Partition {
     ) -> Result<()> {
         let mut cursors: Vec<_> = self.tables.iter().map(|table| table.keys(span)).collect();
         cursors.iter_mut().try_for_each(|cursor| cursor.advance(tree))?;
-        let mut key = Vec::new();
+        let (mut key, mut tombstones, mut live) = (Vec::new(), 0, 0);
         // Of equal keys, the first is the newest.
         while let Some((next, is_tombstone)) =
             cursors.iter().filter_map(KeyCursor::current).min_by_key(|(key, _)| *key)
         {
             next.clone_into(&mut key);
-            if !is_tombstone {
+            if is_tombstone {
+                tombstones += 1;
+            } else {
+                live += 1;
                 visit(&key)?;
             }
             for cursor in &mut cursors {
@@ -73,6 +84,7 @@ impl Partition {
                 }
             }
         }
+        self.count_skips(tree, tombstones, live);
         Ok(())
     }
 }

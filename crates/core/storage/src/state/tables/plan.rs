@@ -13,11 +13,15 @@
 //! A partition is also rewritten to move its values between sled and files. That uses what the
 //! other merges leave of the allowance, and pauses before it reaches the disk's reserve.
 //!
+//! Another reason is that readers have [skipped](crate::state::skips) its deleted rows too often.
+//! It is then cut into small partitions, because the head of a queue will soon be due again.
+//!
 //! A damaged table and those below it are left as they are until a [patch](super::patch) arrives.
 
 use super::partition::Partition;
 use crate::database::{Database, ValueBackend};
 use crate::space::{DiskLevel, Space};
+use crate::state::skips;
 
 /// More tables slow down scans, and fewer would be merged more often.
 const TABLES_MAX: usize = 6;
@@ -54,6 +58,8 @@ pub(super) struct PartitionSizes {
     pub(super) values_in_sled: u64,
     /// See [`Partition::unmergeable`].
     pub(super) unmergeable: usize,
+    /// See [`Partition::skips`].
+    pub(super) skips: u64,
 }
 
 impl PartitionSizes {
@@ -68,6 +74,21 @@ impl PartitionSizes {
             has_files: partition.tables.iter().any(|table| table.has_file()),
             values_in_sled: in_sled.map(|table| table.bytes).max().unwrap_or(0),
             unmergeable: partition.unmergeable(),
+            skips: partition.skips.get(),
+        }
+    }
+
+    /// Returns whether its deleted rows have cost readers more than a rewrite would.
+    pub(super) fn is_slow_to_read(&self) -> bool {
+        self.skip_ratio() > 1.0
+    }
+
+    fn skip_ratio(&self) -> f64 {
+        // Only verifications and copies scan value rows.
+        if self.has_values {
+            0.0
+        } else {
+            self.skips as f64 / skips::rewrite_cost(self.live) as f64
         }
     }
 }
@@ -146,9 +167,12 @@ impl Policy {
     /// Returns whether a checkpoint that adds nothing could rewrite a partition, to drop garbage or
     /// to move values.
     pub(super) fn rewrites(&self, sizes: &PartitionSizes) -> bool {
-        (self.garbage_ratio(sizes) > 1.0 || self.moves(sizes))
-            && sizes.live <= self.free_bytes / FREE_SPACE_DIVISOR
-            && sizes.unmergeable == 0
+        (self.garbage_ratio(sizes) > 1.0 || self.moves(sizes)) && self.can_rewrite(sizes)
+    }
+
+    /// Returns whether a partition is undamaged, and the disk has room for its copy.
+    pub(super) fn can_rewrite(&self, sizes: &PartitionSizes) -> bool {
+        sizes.live <= self.free_bytes / FREE_SPACE_DIVISOR && sizes.unmergeable == 0
     }
 
     /// Returns a partition's garbage relative to its limit.
@@ -207,7 +231,7 @@ impl Policy {
     fn want(&self, sizes: &PartitionSizes) -> Option<Wanted> {
         let PartitionSizes { tables, added, live, unmergeable, .. } = sizes;
         let size_ratio = *live as f64 / (2 * self.partition_bytes) as f64;
-        let urgency = self.garbage_ratio(sizes).max(size_ratio);
+        let urgency = self.garbage_ratio(sizes).max(size_ratio).max(sizes.skip_ratio());
         if urgency > 1.0 && *unmergeable == 0 {
             return Some(Wanted { tables: tables.len(), cost: *live, urgency });
         }
@@ -253,6 +277,7 @@ mod tests {
             has_files,
             values_in_sled: 0,
             unmergeable: 0,
+            skips: 0,
         }
     }
 
@@ -276,6 +301,16 @@ mod tests {
         assert_eq!(merged(&[7_000, 8_000], 1_000, 16_000), 0);
         assert_eq!(merged(&[7_000, 8_000], 1_001, 16_001), 2);
         assert_eq!(merged(&[100, 6_000], 0, 0), 2, "all rows are deleted");
+    }
+
+    #[test]
+    fn a_partition_is_rewritten_once_its_skips_have_cost_more() {
+        let skipped = |skips| PartitionSizes { skips, ..sizes(&[100, 8_000], 0, 7_000) };
+        let cost = skips::rewrite_cost(7_000);
+        assert_eq!(POLICY.plan(&[skipped(cost), skipped(cost + 1)]), [0, 2]);
+        let damaged = PartitionSizes { unmergeable: 1, ..skipped(cost + 1) };
+        let values = PartitionSizes { has_values: true, ..skipped(cost + 1) };
+        assert_eq!(POLICY.plan(&[damaged, values]), [0, 0]);
     }
 
     #[test]

@@ -46,6 +46,11 @@ impl PartitionWriter {
 
     /// Appends a row to new partitions. Its key must be greater than all before.
     pub(crate) fn push(&mut self, key: &RowKey, record: &[u8]) -> Result<()> {
+        self.push_and_cut(key, record, self.policy.partition_bytes)
+    }
+
+    /// Like [`PartitionWriter::push`], and ends the partition once it has `cut_bytes`.
+    fn push_and_cut(&mut self, key: &RowKey, record: &[u8], cut_bytes: u64) -> Result<()> {
         // Kinds change at different rates, so a rewrite for one should not copy another.
         let is_worth_a_cut = |open: &TableWriter| {
             key.kind() == RowKind::Value || open.bytes >= self.policy.small_bytes()
@@ -56,7 +61,7 @@ impl PartitionWriter {
         let begin = || begin_table(&self.leaves, &self.policy);
         let table = self.open.get_or_insert_with(begin);
         table.push(&mut self.leaves, key, Some(record))?;
-        if table.bytes >= self.policy.partition_bytes { self.close() } else { Ok(()) }
+        if table.bytes >= cut_bytes { self.close() } else { Ok(()) }
     }
 
     /// Ends the new partition that is being written, if any.
@@ -100,9 +105,14 @@ impl PartitionWriter {
             let (merged, kept) = partition.tables.split_at(merged);
             self.retired.extend_from_slice(merged);
             if kept.is_empty() {
+                let cut_bytes = if sizes[at].is_slow_to_read() {
+                    self.policy.small_bytes()
+                } else {
+                    self.policy.partition_bytes
+                };
                 // No older table remains, so tombstones have nothing to hide.
                 merge(&tree, writes, merged, skipped, |key, record| {
-                    record.map_or(Ok(()), |record| self.push(key, record))
+                    record.map_or(Ok(()), |record| self.push_and_cut(key, record, cut_bytes))
                 })?;
                 continue;
             }
@@ -115,6 +125,7 @@ impl PartitionWriter {
                 tables: tables.collect(),
                 live_bytes: sizes[at].live,
                 sections: sections.map(OnceLock::from).unwrap_or_default(),
+                skips: partition.skips.clone(),
             });
         }
         Ok(())

@@ -1,0 +1,74 @@
+//! What deleted rows cost readers, and when that justifies a checkpoint.
+//!
+//! A scan or a count must *skip* each deleted row in its range, until a checkpoint rewrites the
+//! row's partition. The limits on memory and garbage bound the space of such rows, but not their
+//! number in one place, such as the head of a queue.
+//!
+//! Readers therefore count their skips in the layer or the partition that causes them. The rows are
+//! removed once the skips have cost as much as the removal will, so it at most doubles the work.
+//! All costs are in skips. The counts are only in memory, and never affect a result.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::view::View;
+use crate::database::Database;
+
+/// Fewer skips cost less than a page of a scan, and are not counted.
+pub(super) const SKIPS_MIN: u64 = 32;
+/// The cost of a checkpoint's syncs and manifest.
+const CHECKPOINT_COST: u64 = 1 << 16;
+/// The cost of each row that a checkpoint writes.
+const ROW_COST: u64 = 2;
+/// The cost of rewriting a partition, apart from its rows.
+const REWRITE_COST: u64 = 1 << 14;
+/// The bytes that a rewrite copies in the time of one skip.
+const BYTES_PER_SKIP: u64 = 16;
+/// The fewest deleted keys that justify a checkpoint before any reader has skipped them.
+const DELETED_KEYS_MIN: u64 = 4_096;
+
+/// The skips that a layer or a partition has caused. Clones share the count.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SkipCount(Arc<AtomicU64>);
+
+impl SkipCount {
+    /// Counts the skips of one step of a read, unless they are few.
+    pub(super) fn add(&self, database: &Database, skips: u64) {
+        if skips >= SKIPS_MIN {
+            self.0.fetch_add(skips, Ordering::Relaxed);
+            database.add_skipped_rows(skips);
+        }
+    }
+
+    pub(super) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Returns the cost of rewriting a partition in a checkpoint that is written anyway.
+pub(super) fn rewrite_cost(live_bytes: u64) -> u64 {
+    REWRITE_COST + live_bytes / BYTES_PER_SKIP
+}
+
+impl View {
+    /// See [`ShardReader::is_slowed_by_deletions`](super::ShardReader::is_slowed_by_deletions).
+    pub(super) fn is_slowed_by_deletions(&self) -> bool {
+        self.stored.unreadable.is_none() && (self.has_lost_many_keys() || self.has_costly_skips())
+    }
+
+    /// Returns whether the delta deletes a third of the checkpoint's keys. Their removal then costs
+    /// less than their deletion did, so the first readers need not wait for it.
+    fn has_lost_many_keys(&self) -> bool {
+        let stored = self.header.applied_state.counts.keys;
+        let lost = stored.saturating_sub(self.active.read().applied_state().counts.keys);
+        lost >= DELETED_KEYS_MIN.max(stored / 3)
+    }
+
+    fn has_costly_skips(&self) -> bool {
+        let in_layers: u64 = self.layers().map(|layer| layer.skips.get()).sum();
+        let in_tables = self.stored.tables.removable_skips(self.stored.tree());
+        let rows: u64 = self.layers().map(|layer| layer.read().len() as u64).sum();
+        // A stored row that a layer deletes is counted in both.
+        in_layers.max(in_tables) >= CHECKPOINT_COST + ROW_COST * rows
+    }
+}
