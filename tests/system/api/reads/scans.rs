@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_proto::v1::{ReadLevel, ReadOptions, ScanRequest, ScanResponse, ScanRow};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::{RPC_TIMEOUT, at, within};
-use quorate_tests::{Cluster, ClusterOptions, until_async};
+use quorate_tests::{Cluster, ClusterOptions, Exit, until_async};
 use tonic::Status;
 
 /// One call of a scan, whole: its rows and its last message.
@@ -273,4 +273,35 @@ async fn a_scan_over_many_shards_of_another_node_ends_and_holds_up_no_write() {
     }
     writing.store(false, Ordering::Relaxed);
     assert!(writes.await.expect("the writer ends") > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn scans_over_deleted_keys_cause_a_checkpoint_without_further_writes() {
+    let mut cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
+    let keys: Vec<String> = (0..=1_000).map(|number| format!("jobs/{number:04}")).collect();
+    let client = cluster.client();
+    for batch in keys.chunks(50) {
+        let puts = batch.iter().map(|key| client.put(key.clone(), "job").into_future());
+        futures::future::try_join_all(puts).await.expect("puts");
+    }
+    // Only a key that a checkpoint has stored leaves a tombstone.
+    assert_eq!(cluster.stop(1), Exit::Code(0));
+    cluster.start_all().await;
+    let client = cluster.client();
+    for batch in keys[..1_000].chunks(50) {
+        let deletes = batch.iter().map(|key| client.delete(key.clone()).into_future());
+        futures::future::try_join_all(deletes).await.expect("deletes");
+    }
+
+    let checkpoints = || cluster.metric(1, "quorate_checkpoint_seconds_count");
+    let before = checkpoints();
+    until_async("a checkpoint is written", TIMEOUT, || async {
+        for _ in 0..25 {
+            let head = client.scan().prefix("jobs/").limit(1).collect().await.expect("a scan");
+            assert_eq!(head[0].key, keys[1_000].as_bytes());
+        }
+        (checkpoints() > before).then_some(())
+    })
+    .await;
 }

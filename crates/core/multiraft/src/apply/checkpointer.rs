@@ -1,7 +1,7 @@
 //! The thread that checkpoints shards, one at a time, to bound delta memory and log size. It also
 //! compacts their tables and reclaims disk space.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -27,8 +27,10 @@ use crate::replica::handle::{ReplicaHandle, Shards};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often it checks the delta budget while there are writes, which can fill a small one quickly.
 const DELTA_INTERVAL: Duration = Duration::from_millis(10);
-/// How often all shards are scanned while there are no writes.
+/// How often all shards are scanned while nothing is written and no reader skips deleted rows.
 const QUIET_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two checkpoints of a shard that only serve to speed up its reads.
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Database pages relocated per garbage collection step.
 const COLLECTED_PAGES: u64 = 512;
 /// While the disk's reserve is in use, deleted rows are removed this often.
@@ -71,6 +73,18 @@ impl ShrinkAttempt {
 
     fn has_less(self, live: u64) -> bool {
         live < self.live.saturating_sub(SHRINK_RETRY_BYTES)
+    }
+}
+
+/// When each shard was last checkpointed to remove deleted rows that slowed its reads.
+#[derive(Debug, Default)]
+struct Purges(BTreeMap<GroupId, Instant>);
+
+impl Purges {
+    /// Returns the shard that has waited longest, unless its last purge is too recent.
+    fn next(&self, slowed: impl Iterator<Item = GroupId>, now: Instant) -> Option<GroupId> {
+        let (last, group) = slowed.map(|group| (self.0.get(&group), group)).min()?;
+        last.is_none_or(|last| now.duration_since(*last) >= PURGE_INTERVAL).then_some(group)
     }
 }
 
@@ -138,12 +152,14 @@ impl Checkpointer {
         let mut last_shrink = None::<ShrinkAttempt>;
         // Shards whose last checkpoint did not complete; the others go first.
         let mut refused = BTreeSet::new();
-        let mut quiet = None::<(Instant, [u64; 2])>;
+        let mut quiet = None::<(Instant, [u64; 3])>;
+        let mut purges = Purges::default();
         // Until then, the free space in the database's file does not count.
         self.disk.set_live(self.live_bytes());
         while !self.control.stopped() {
-            let written = [self.budget.used(), self.progress.stored_bytes()];
-            if quiet.is_some_and(|(at, then)| then == written && at.elapsed() < QUIET_INTERVAL) {
+            let activity =
+                [self.budget.used(), self.progress.stored_bytes(), self.database.skipped_rows()];
+            if quiet.is_some_and(|(at, then)| then == activity && at.elapsed() < QUIET_INTERVAL) {
                 self.control.pause(POLL_INTERVAL);
                 continue;
             }
@@ -157,12 +173,13 @@ impl Checkpointer {
                     refused.clear();
                     // One step for each pause, which throttles it.
                     self.shards.all().values().any(|shard| self.compact(shard));
+                    self.purge(&mut purges);
                     // Garbage that readers held, and a replaced tree, which goes in steps.
                     self.shards.all().values().for_each(|shard| self.collect_garbage(shard));
                     // Nothing else frees the database's old buffers once writes have stopped.
                     self.database.reclaim_memory();
                     self.pause_while_delta_has_room();
-                    quiet = Some((Instant::now(), written));
+                    quiet = Some((Instant::now(), activity));
                 }
             }
             self.disk.set_live(self.live_bytes());
@@ -242,12 +259,28 @@ impl Checkpointer {
 
     /// Writes a checkpoint that merges tables or converts their layout, if the shard needs one.
     fn compact(&self, shard: &ReplicaHandle) -> bool {
-        // The need may pass meanwhile, and whoever awaits a checkpoint still expects one.
-        let freeze: Freeze = |store| store.freeze_to_compact().or_else(|| store.freeze());
         shard.is_serving()
             && shard.reader.needs_compaction()
             && self.has_space_for(shard)
-            && self.write_checkpoint(shard.group, freeze)
+            && self.write_compaction(shard.group)
+    }
+
+    /// Writes a checkpoint of at most one shard whose reads are slowed by deleted rows.
+    fn purge(&self, purges: &mut Purges) {
+        let all = self.shards.all();
+        let slowed = all.values().filter(|shard| {
+            shard.is_serving() && shard.reader.is_slowed_by_deletions() && self.has_space_for(shard)
+        });
+        if let Some(group) = purges.next(slowed.map(|shard| shard.group), Instant::now()) {
+            self.write_compaction(group);
+            purges.0.retain(|group, _| all.contains_key(group));
+            purges.0.insert(group, Instant::now());
+        }
+    }
+
+    fn write_compaction(&self, group: GroupId) -> bool {
+        // The need may pass meanwhile, and whoever awaits a checkpoint still expects one.
+        self.write_checkpoint(group, |store| store.freeze_to_compact().or_else(|| store.freeze()))
     }
 
     /// Removes what the shard's checkpoints have superseded from its tree.
@@ -414,6 +447,20 @@ mod tests {
         assert!(log_needs_checkpoint(&limits, group / 4, node / 4 + 1, node + 1));
         // The part kept for slow followers stays, however large the records on disk are.
         assert!(!log_needs_checkpoint(&limits, group / 4, node / 4, 9 * node));
+    }
+
+    #[test]
+    fn slowed_shards_are_purged_in_turn_and_not_too_often() {
+        let (start, step) = (Instant::now(), PURGE_INTERVAL / 4);
+        let mut purges = Purges::default();
+        let purge = |steps: u32| {
+            let now = start + step * steps;
+            let group = purges.next([1, 2].into_iter().map(GroupId), now)?;
+            purges.0.insert(group, now);
+            Some(group.0)
+        };
+        let purged = [0, 1, 3, 4, 20, 20, 20].map(purge);
+        assert_eq!(purged, [Some(1), Some(2), None, Some(1), Some(2), Some(1), None]);
     }
 
     #[test]
