@@ -15,9 +15,20 @@ image:
 
 # Node settings, by their names in docs/configuration.md. A change restarts the pods, except
 # for a change to `replicas`.
+#
+# `replicas` is the number of copies of each shard. Every upgrade applies a value of 3, 5 or 7
+# again, which undoes `kvctl cluster set replicas`. A change to 1, or a removal, which means 3,
+# is applied only by the next upgrade.
+#
+# The chart refuses a change to these settings:
+#   shards        Split or merge shards with kvctl instead.
+#   cluster-name  Restore a backup into a new release instead.
+#   log-store     First stop the pods, and run `kvnode migrate-log --to STORE` on each volume; see
+#                 docs/kubernetes-recovery.md#run-kvnode-on-a-volume.
 config: {}
 
 # Paths of values, such as users.ada, whose change the chart cannot apply and should not refuse.
+# It has no effect for `storage` and clusterSecret.existingSecret.
 acknowledge: []
 
 # Whether a pod that has lost its volume replaces its former self.
@@ -43,13 +54,17 @@ resources:
     memory: 2Gi
 
 clusterSecret:
-  # A Secret with the keys below. Without one, the chart generates their values.
+  # A Secret with the keys below. Without one, the chart generates their values. A Secret that
+  # replaces another must have the same values; rotate them afterwards.
   existingSecret: ""
+  # The key whose value the nodes use.
   key: secret
-  # A second key, whose value is accepted during a rotation.
+  # A second key, whose value they also accept; see docs/kubernetes.md#rotate-the-cluster-secret.
   acceptKey: ""
 
 tls:
+  # To install without TLS, also set auth.enabled to false. To turn TLS on for several running
+  # nodes, also set config.tls-migrate; see docs/security.md#turning-on-tls-in-a-running-cluster.
   enabled: true
   # generated, certManager or existing
   source: generated
@@ -71,13 +86,17 @@ auth:
   # Needs TLS. A change to false turns authentication off.
   enabled: true
 
-# As in the file of `kvctl apply`. The chart deletes no entry, so a removal needs `acknowledge`.
+# As in the file of `kvctl apply`. A change restarts no pod. The chart deletes no keyspace, role,
+# user or password, so delete it with kvctl, and list its path in `acknowledge`. To remove a
+# keyspace's setting, first reset it with the value []. A keyspace's `shards` and `split-at` apply
+# only at its creation.
 keyspaces: {}
 roles: {}
 # Each has `roles`, and optionally `certificate: true` and `passwordSecret: {name, key}`.
 users: {}
 
 # The port of each keyspace that is served through the etcd API, as in `k8s: 2379`.
+# A change restarts the pods.
 etcdListeners: {}
 
 # The web console and the HTTP API, on port 7480.
@@ -96,6 +115,7 @@ service:
 ingress:
   enabled: false
   className: ""
+  # These override the chart's annotations for ingress-nginx.
   annotations: {}
   # Each has `host`, and optionally `paths: [{path, pathType}]`. The default path is /.
   hosts: []
@@ -104,6 +124,7 @@ ingress:
 
 # The pods get no token for the Kubernetes API.
 serviceAccount:
+  # With `create`, the Job that runs before an upgrade uses the namespace's default account.
   create: false
   # Defaults to RELEASE-quorate with `create`, and otherwise to the namespace's default account.
   name: ""
@@ -114,16 +135,20 @@ spread:
   hosts: preferred
   zones: preferred
   # The pod label that becomes the node's zone. Kubernetes 1.35 copies it from the host.
+  # For further labels, set config.locality to a value such as region=eu,zone=$(ZONE).
   zoneLabel: topology.kubernetes.io/zone
 
 disruptionBudget:
   enabled: true
 
+# Lets only the nodes reach the peer port.
 networkPolicy:
   enabled: false
-  # Who may reach the client, HTTP and etcd ports, and who the metrics, as NetworkPolicy peers.
+  # The NetworkPolicy peers that may reach the client, HTTP and etcd ports. The default is every
+  # pod of this namespace. With an Ingress, add its controller.
   clients:
     - podSelector: {}
+  # The peers that may reach the metrics.
   scrapers:
     - namespaceSelector: {}
 
@@ -217,7 +242,7 @@ extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
-# Replaces RELEASE-quorate in all names. It cannot change after the installation.
+# Replaces RELEASE-quorate in all names. To change it, restore a backup into a new release.
 fullnameOverride: ""
 clusterDomain: cluster.local
 # "[::]" for IPv6.
