@@ -15,6 +15,17 @@ pub fn help(command: &str, flag: &str) -> String {
     called.ends(0)
 }
 
+/// The whole help of `kvctl` itself, or a command's own part, without the global options.
+pub fn own_help(command: &str) -> String {
+    if command.is_empty() {
+        return help(command, "--help");
+    }
+    let text = help(command, "-h");
+    let (own, global) = text.split_once("\nGlobal options:").unwrap();
+    let after = global.split_once("\n\n").map_or("", |(_, after)| after);
+    format!("{own}\n{after}").trim_end().to_owned() + "\n"
+}
+
 /// All commands, as the help lists them: "" is `kvctl` itself, `bench put` a command of a command.
 pub static COMMANDS: LazyLock<Vec<String>> = LazyLock::new(commands);
 
@@ -42,17 +53,7 @@ fn help_is_golden() {
     for command in commands {
         let name = if command.is_empty() { "kvctl".into() } else { command.replace(' ', "-") };
         let path = golden.join(format!("{name}.txt"));
-        // The whole text for `kvctl` itself; for a command its own part, without the global
-        // options.
-        let shown = match command.as_str() {
-            "" => help(command, "--help"),
-            _ => {
-                let text = help(command, "-h");
-                let (own, global) = text.split_once("\nGlobal options:").unwrap();
-                let after = global.split_once("\n\n").map_or("", |(_, after)| after);
-                format!("{own}\n{after}").trim_end().to_owned() + "\n"
-            }
-        };
+        let shown = own_help(command);
         if bless {
             std::fs::write(&path, &shown).unwrap();
         }

@@ -16,6 +16,7 @@ mod help;
 mod keys;
 mod keyspace_flag;
 mod placement;
+mod reference;
 mod retries;
 mod spellings;
 mod surprises;
