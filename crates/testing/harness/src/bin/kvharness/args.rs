@@ -41,7 +41,11 @@ pub(crate) enum Command {
     /// Run one workload with faults on a new local cluster
     Run(RunArgs),
     /// Show a two-minute run with leader failure, partitions and a crash of all nodes
-    Demo,
+    Demo {
+        /// Directory for the report, the history and the logs [default: a new temporary one]
+        #[arg(long, value_name = "DIR")]
+        out: Option<PathBuf>,
+    },
     /// Cycle through all combinations of workloads and faults until the time runs out
     Campaign(CampaignArgs),
     /// Check that the harness catches each seeded bug

@@ -104,7 +104,7 @@ fn enter_network(command: &Command) -> Result<(), Fatal> {
 async fn command(command: Command) -> Result<Verdict, Fatal> {
     match command {
         Command::Run(args) => run::run(&args).await,
-        Command::Demo => run::demo().await,
+        Command::Demo { out } => run::demo(out.as_ref()).await,
         Command::Campaign(args) => campaign::run(&args).await,
         Command::Prove(args) => prove::run(&args).await,
         Command::Attach(args) => attach::run(&args).await,

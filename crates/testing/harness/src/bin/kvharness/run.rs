@@ -1,5 +1,6 @@
 //! `kvharness run` and `kvharness demo`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_checker::Verdict;
@@ -42,11 +43,11 @@ const SCENES: [(FaultKind, &str); 6] = [
         "Every node is restarted, one after the other. Clients should not notice.",
     ),
     (FaultKind::Clock, "Clocks jump. Elections do not depend on them."),
-    (FaultKind::KillAll, "The power fails everywhere. What was acknowledged is on the disks."),
+    (FaultKind::KillAll, "All nodes are killed at once. What was acknowledged is on the disks."),
 ];
 
-pub(crate) async fn demo() -> Result<Verdict, Fatal> {
-    let directory = summary::directory(None)?;
+pub(crate) async fn demo(out: Option<&PathBuf>) -> Result<Verdict, Fatal> {
+    let directory = summary::directory(out)?;
     eprintln!(
         "Three nodes start on this machine, and {} clients read, write and swap the same few keys \
          as fast as they can. Meanwhile:\n",
