@@ -37,9 +37,41 @@ the same cluster, keyspace and credentials. kvctl passes signals on and exits wi
 If the lock is lost, it stops COMMAND and its descendants, and exits with code 5.
 Without COMMAND, kvctl prints the fence and holds the lock until it is interrupted.";
 
+const EVENTS_AND_SIGNALS: &str = "\
+Events and exit codes:
+  COMMAND exits                  kvctl releases the lock, and exits with COMMAND's code. Background
+                                 processes keep running, unless kvctl has passed on a signal.
+  COMMAND dies of signal N       kvctl stops its descendants, releases the lock, and exits with
+                                 128 + N.
+  COMMAND cannot be started      kvctl releases the lock, and exits with 127 if COMMAND was not
+                                 found, or with 126 if it is not executable.
+  The lock is lost               kvctl stops COMMAND and its descendants, and exits with 5. A lock
+                                 is lost if its lease ends or is not renewed in time, or if its key
+                                 is deleted.
+  The wait ends without a lock   kvctl runs nothing, and exits with 1, or with 130 if interrupted.
+  The cluster fails in the wait  kvctl keeps waiting, with a new lease if necessary. It exits with
+                                 3 if --wait ends first.
+  A signal, without COMMAND      kvctl releases the lock, and exits with 0.
+After releasing the lock, kvctl waits up to 2 s for its lease to be revoked, and otherwise leaves
+the lease to expire.
+
+Signals to kvctl:
+  SIGINT, SIGTERM, SIGQUIT       Passed to COMMAND and its descendants.
+  Real-time signals              Treated as SIGTERM.
+  SIGTSTP, SIGTTIN, SIGTTOU      Passed to COMMAND and its descendants. Once COMMAND is suspended,
+                                 kvctl suspends the remaining descendants and itself, and does not
+                                 renew the lease until SIGCONT.
+  SIGKILL, or a fault            kvctl dies, and a watchdog process stops COMMAND and its
+                                 descendants. The lock expires with its lease, so keep --kill-after
+                                 below half of --ttl.
+  Any other fatal signal         Passed to COMMAND alone. SIGHUP and SIGALRM are examples.
+In the foreground of a terminal, kvctl leaves the delivery of SIGINT, SIGQUIT and SIGTSTP to the
+terminal. Only on Linux can kvctl find descendants whose parents have exited. The watchdog process
+cannot find such descendants on any system.";
+
 /// Arguments of `lock`.
 #[derive(Debug, Args)]
-#[command(after_help = NOTES)]
+#[command(after_help = NOTES, after_long_help = format!("{NOTES}\n\n{EVENTS_AND_SIGNALS}"))]
 pub struct LockArgs {
     /// Name of the lock, which is a key
     name: OsString,
@@ -50,7 +82,7 @@ pub struct LockArgs {
 
 /// Arguments of `elect`.
 #[derive(Debug, Args)]
-#[command(after_help = NOTES)]
+#[command(after_help = NOTES, after_long_help = format!("{NOTES}\n\n{EVENTS_AND_SIGNALS}"))]
 pub struct ElectArgs {
     /// Name of the election, which is a lock
     name: OsString,
