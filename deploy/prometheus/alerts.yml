@@ -1,5 +1,5 @@
 # Critical alerts should page an operator; warnings need attention the same day. Each has a runbook
-# section in docs/monitoring.md. Some depend on the recording rules in rules.yml.
+# section in docs/troubleshooting.md. Some depend on the recording rules in rules.yml.
 groups:
   - name: quorate
     rules:
@@ -16,7 +16,7 @@ groups:
           description: >-
             Prometheus has not been able to scrape the node for a minute. Shards with a replica on
             it are one failure closer to losing quorum.
-          runbook: "docs/monitoring.md#quoratenodedown"
+          runbook: "docs/troubleshooting.md#quoratenodedown"
       - alert: QuorateNodeNotReady
         expr: >-
           quorate_ready == 0
@@ -30,7 +30,7 @@ groups:
           description: >-
             The node is running but has not been ready for five minutes. It is bootstrapping,
             starting or draining, or its storage failed to open.
-          runbook: "docs/monitoring.md#quoratenodenotready"
+          runbook: "docs/troubleshooting.md#quoratenodenotready"
       - alert: QuorateStalled
         expr: >-
           quorate_live == 0
@@ -44,7 +44,7 @@ groups:
           description: >-
             The liveness check has failed for 30 seconds. It fails when an event loop or a disk
             write makes no progress for five seconds.
-          runbook: "docs/monitoring.md#quoratestalled"
+          runbook: "docs/troubleshooting.md#quoratestalled"
       - alert: QuorateShardWithoutLeader
         expr: >-
           quorate_groups_without_leader > 0
@@ -58,7 +58,7 @@ groups:
           description: >-
             The node has seen no leader for these groups for a minute. Unless only this node is
             partitioned, they cannot serve writes or linearizable reads.
-          runbook: "docs/monitoring.md#quorateshardwithoutleader"
+          runbook: "docs/troubleshooting.md#quorateshardwithoutleader"
       - alert: QuoratePeerUnreachable
         expr: >-
           quorate_peer_connected == 0
@@ -73,7 +73,7 @@ groups:
           description: >-
             A shard with three replicas keeps serving, but another failure would cost it its quorum.
             Writes are under-replicated in the meantime.
-          runbook: "docs/monitoring.md#quoratepeerunreachable"
+          runbook: "docs/troubleshooting.md#quoratepeerunreachable"
       - alert: QuoratePartialPartition
         expr: max_over_time(quorate_peer_link_cut[2m]) > 0
         for: 5m
@@ -85,7 +85,7 @@ groups:
           description: >-
             Other nodes reach both, so no repair starts. Leaders that are not pinned move away from
             both ends until the link is stable.
-          runbook: "docs/monitoring.md#quoratepartialpartition"
+          runbook: "docs/troubleshooting.md#quoratepartialpartition"
       - alert: QuorateFollowerBehind
         expr: quorate_replication_lag_entries > 10000
         for: 10m
@@ -97,7 +97,7 @@ groups:
           description: >-
             A follower of a shard led by this node is not catching up. Until it does, the shard has
             one fewer replica that can become leader.
-          runbook: "docs/monitoring.md#quoratefollowerbehind"
+          runbook: "docs/troubleshooting.md#quoratefollowerbehind"
       - alert: QuorateReplicaDamaged
         expr: quorate_replicas_damaged > 0
         labels:
@@ -106,9 +106,9 @@ groups:
           summary: >-
             {{ $value }} replicas on {{ $labels.instance }} are damaged
           description: >-
-            Their stored data is corrupt or inconsistent with the log. They do not serve requests,
-            so their shards are under-replicated.
-          runbook: "docs/monitoring.md#quoratereplicadamaged"
+            Their stored data is corrupt or inconsistent with the log. They serve at most the keys
+            that they can still read, until they are repaired.
+          runbook: "docs/troubleshooting.md#quoratereplicadamaged"
       - alert: QuorateZoneRisk
         expr: max without (instance) (quorate_groups_at_zone_risk) > 0
         for: 30m
@@ -120,7 +120,7 @@ groups:
           description: >-
             The cluster spans several zones, but these groups need one of them for a
             quorum. kvctl status names the zone, the groups and what blocks the fix.
-          runbook: "docs/monitoring.md#quoratezonerisk"
+          runbook: "docs/troubleshooting.md#quoratezonerisk"
       - alert: QuorateShardOversized
         expr: max without (instance) (quorate_sharding_problems{kind="oversized_shard"}) > 0
         for: 30m
@@ -132,7 +132,7 @@ groups:
           description: >-
             It cannot be split, or splits do not keep up with its growth. Its moves and repairs
             take longer as it grows. kvctl status names the shard and the cause.
-          runbook: "docs/monitoring.md#quorateshardoversized"
+          runbook: "docs/troubleshooting.md#quorateshardoversized"
       - alert: QuorateLoadUneven
         expr: max without (instance) (quorate_sharding_problems{kind="uneven_load"}) > 0
         for: 1h
@@ -144,7 +144,7 @@ groups:
           description: >-
             No split or move would spread the load, so more nodes would not relieve this one.
             kvctl status names the node and the cause.
-          runbook: "docs/monitoring.md#quorateloaduneven"
+          runbook: "docs/troubleshooting.md#quorateloaduneven"
       - alert: QuorateShardLimit
         expr: max without (instance) (quorate_sharding_problems{kind="shard_limit"}) > 0
         for: 10m
@@ -155,7 +155,7 @@ groups:
             The cluster is near its limit of shards
           description: >-
             At the limit, shards no longer split and no keyspace can be created.
-          runbook: "docs/monitoring.md#quorateshardlimit"
+          runbook: "docs/troubleshooting.md#quorateshardlimit"
       - alert: QuorateKeyspaceQuota
         expr: >-
           sum without (instance) (quorate_keyspace_bytes)
@@ -169,7 +169,7 @@ groups:
           description: >-
             At the quota, it rejects all writes except deletes. Delete keys or raise
             the quota.
-          runbook: "docs/monitoring.md#quoratekeyspacequota"
+          runbook: "docs/troubleshooting.md#quoratekeyspacequota"
       - alert: QuorateIdempotencyKeysFilling
         expr: quorate_idempotency_used_percent >= 90
         for: 30s
@@ -181,7 +181,7 @@ groups:
           description: >-
             At the limit, it refuses writes with a new idempotency key. kvctl status names
             the shard and the limit.
-          runbook: "docs/monitoring.md#quorateidempotencykeysfilling"
+          runbook: "docs/troubleshooting.md#quorateidempotencykeysfilling"
       - alert: QuorateDiskLow
         expr: quorate_disk_level == 1
         for: 1m
@@ -193,7 +193,7 @@ groups:
           description: >-
             Free space is below the reserve. Shards that this node leads, or that need it for a
             majority, accept deletes but reject new values with DISK_FULL. Leaders move to other nodes.
-          runbook: "docs/monitoring.md#quoratedisklow"
+          runbook: "docs/troubleshooting.md#quoratedisklow"
       - alert: QuorateDiskCritical
         expr: quorate_disk_level == 2
         for: 30s
@@ -205,7 +205,7 @@ groups:
           description: >-
             Free space is below a quarter of the reserve. The node rejects all writes and does not
             acknowledge log entries.
-          runbook: "docs/monitoring.md#quoratediskcritical"
+          runbook: "docs/troubleshooting.md#quoratediskcritical"
       - alert: QuorateDiskFilling
         expr: >-
           predict_linear(quorate_disk_free_bytes[1h], 4 * 3600) < 0 and
@@ -219,7 +219,7 @@ groups:
           description: >-
             This is extrapolated from the last hour. The node starts rejecting writes earlier, when
             free space falls below the reserve.
-          runbook: "docs/monitoring.md#quoratediskfilling"
+          runbook: "docs/troubleshooting.md#quoratediskfilling"
       - alert: QuorateFsyncSlow
         expr: instance:quorate_fsync_seconds:p99_5m > 0.1
         for: 10m
@@ -231,7 +231,7 @@ groups:
           description: >-
             Every write waits for an fsync on a majority of its replicas, so slow syncs increase
             write latency.
-          runbook: "docs/monitoring.md#quoratefsyncslow"
+          runbook: "docs/troubleshooting.md#quoratefsyncslow"
       - alert: QuorateDiskSlow
         expr: max_over_time(quorate_disk_slow[2m]) > 0
         for: 5m
@@ -243,7 +243,7 @@ groups:
           description: >-
             Leaders move to other nodes until it recovers. If another node fails meanwhile, writes
             may have to wait for this disk.
-          runbook: "docs/monitoring.md#quoratediskslow"
+          runbook: "docs/troubleshooting.md#quoratediskslow"
       - alert: QuorateNodeSlow
         expr: >-
           max_over_time(quorate_node_slow[2m]) > 0
@@ -257,7 +257,7 @@ groups:
           description: >-
             Leaders avoid it until it has been stable for a while. kvctl status and its log name
             the cause. If another node fails meanwhile, requests may have to wait for this one.
-          runbook: "docs/monitoring.md#quoratenodeslow"
+          runbook: "docs/troubleshooting.md#quoratenodeslow"
       - alert: QuorateClockOffset
         expr: abs(quorate_clock_offset_seconds) > 0.5
         for: 2m
@@ -270,7 +270,7 @@ groups:
           description: >-
             No data is at risk and writes continue, because log time follows the median clock.
             Session expiry and displayed timestamps may be inaccurate.
-          runbook: "docs/monitoring.md#quorateclockoffset"
+          runbook: "docs/troubleshooting.md#quorateclockoffset"
       - alert: QuorateManyElections
         expr: >-
           sum by (job) (increase(quorate_elections_total[10m])) > 3 * max by (job)
@@ -284,7 +284,7 @@ groups:
           description: >-
             There were more than three elections per group. Likely causes are a slow disk, an
             overloaded machine or packet loss.
-          runbook: "docs/monitoring.md#quoratemanyelections"
+          runbook: "docs/troubleshooting.md#quoratemanyelections"
       - alert: QuorateRequestsFail
         expr: job:quorate_requests_failed:ratio_rate5m > 0.01
         for: 10m
@@ -295,7 +295,7 @@ groups:
             {{ $value | humanizePercentage }} of requests are failing
           description: >-
             More than 1% of requests fail with a server-side error. Clients retry most of them.
-          runbook: "docs/monitoring.md#quoraterequestsfail"
+          runbook: "docs/troubleshooting.md#quoraterequestsfail"
       - alert: QuorateOverloadShed
         expr: >-
           sum by (job, instance, reason) (rate(quorate_shed_total{
@@ -312,7 +312,7 @@ groups:
             The setting of this limit:
             {{ with printf "quorate_shed_setting{reason=%q}" $labels.reason | query -}}
             {{ . | first | label "setting" }}{{ else }}unknown{{ end }}.
-          runbook: "docs/monitoring.md#quorateoverloadshed"
+          runbook: "docs/troubleshooting.md#quorateoverloadshed"
       - alert: QuorateLimitReached
         expr: >-
           increase(quorate_shed_total{
@@ -327,7 +327,7 @@ groups:
           description: >-
             Raise the limit, or spread the clients over more nodes. Its setting:
             {{ $labels.setting }}.
-          runbook: "docs/monitoring.md#quoratelimitreached"
+          runbook: "docs/troubleshooting.md#quoratelimitreached"
       - alert: QuorateDeltaFull
         expr: >-
           sum by (job, instance) (rate(quorate_shed_total{reason="delta"}[5m])) > 0
@@ -340,7 +340,7 @@ groups:
           description: >-
             Writes are applied faster than they are checkpointed. The disk is too slow for the load,
             or the memory budget (--memory) is too small.
-          runbook: "docs/monitoring.md#quoratedeltafull"
+          runbook: "docs/troubleshooting.md#quoratedeltafull"
       - alert: QuorateTermJumped
         expr: quorate_term_jumps_total > 0
         labels:
@@ -351,7 +351,7 @@ groups:
           description: >-
             The sender was accepted as a peer, so the cause is a bug or a message forged by someone
             who has the cluster secret.
-          runbook: "docs/monitoring.md#quoratetermjumped"
+          runbook: "docs/troubleshooting.md#quoratetermjumped"
       - alert: QuorateStrangers
         expr: rate(quorate_peer_calls_unproven_total[5m]) > 0
         for: 10m
@@ -363,7 +363,7 @@ groups:
           description: >-
             The callers cannot read or change anything. Either a node has the wrong secret, or
             another program is connecting to the peer port.
-          runbook: "docs/monitoring.md#quoratestrangers"
+          runbook: "docs/troubleshooting.md#quoratestrangers"
       - alert: QuorateCertificateExpires
         expr: quorate_certificate_expiry_seconds - time() < 14 * 86400
         labels:
@@ -373,7 +373,7 @@ groups:
             {{ $labels.file }} on {{ $labels.instance }} expires within two weeks
           description: >-
             Established connections are also closed when their certificate expires.
-          runbook: "docs/monitoring.md#quoratecertificateexpires"
+          runbook: "docs/troubleshooting.md#quoratecertificateexpires"
       - alert: QuorateAuditIncomplete
         expr: increase(quorate_audit_missed_total[5m]) > 0
         labels:
@@ -383,7 +383,7 @@ groups:
             The audit log on {{ $labels.instance }} cannot keep up
           description: >-
             Requests are served without an audit record or rejected, depending on audit-full.
-          runbook: "docs/monitoring.md#quorateauditincomplete"
+          runbook: "docs/troubleshooting.md#quorateauditincomplete"
       - alert: QuorateAuthUnconfirmed
         expr: rate(quorate_auth_unconfirmed_total[5m]) > 0
         for: 6m
@@ -394,7 +394,7 @@ groups:
             {{ $labels.instance }} is rejecting requests because its auth lease expired
           description: >-
             The node has not reached a majority of the meta group within auth-lease.
-          runbook: "docs/monitoring.md#quorateauthunconfirmed"
+          runbook: "docs/troubleshooting.md#quorateauthunconfirmed"
       - alert: QuorateOldIntent
         expr: quorate_txn_oldest_intent_seconds > 10
         for: 1m
@@ -406,7 +406,7 @@ groups:
           description: >-
             Reads and writes of its keys fail with KEY_LOCKED. Usually the shard of its anchor key
             has no reachable majority.
-          runbook: "docs/monitoring.md#quorateoldintent"
+          runbook: "docs/troubleshooting.md#quorateoldintent"
       - alert: QuorateTransactionsAbort
         expr: >-
           sum by (job, instance) (rate(quorate_txn_aborts_total[5m])) > 1
@@ -419,7 +419,7 @@ groups:
             Most transaction attempts on {{ $labels.instance }} abort
           description: >-
             Aborted attempts change nothing, but their retries add load and latency.
-          runbook: "docs/monitoring.md#quoratetransactionsabort"
+          runbook: "docs/troubleshooting.md#quoratetransactionsabort"
       - alert: QuorateExpiryLag
         expr: quorate_expiry_lag_seconds > 10
         for: 5m
@@ -430,7 +430,7 @@ groups:
             Keys on {{ $labels.instance }} outlive their deadlines
           description: >-
             A key stays readable until the leader of its shard has deleted it.
-          runbook: "docs/monitoring.md#quorateexpirylag"
+          runbook: "docs/troubleshooting.md#quorateexpirylag"
       - alert: QuorateLogTimeAhead
         expr: quorate_log_time_ahead_seconds > 0 or rate(quorate_after_ignored_total[2m]) > 0
         for: 5m
@@ -442,7 +442,7 @@ groups:
           description: >-
             Transactions across shards may fail with TIME_AHEAD, and log times may not follow the
             order of a client's writes.
-          runbook: "docs/monitoring.md#quoratelogtimeahead"
+          runbook: "docs/troubleshooting.md#quoratelogtimeahead"
       - alert: QuorateJournalFilling
         expr: quorate_journal_bytes / quorate_journal_limit_bytes > 0.8
         for: 2m
@@ -453,7 +453,7 @@ groups:
             The CRDT journals on {{ $labels.instance }} are almost full
           description: >-
             At journal-bytes, the node rejects updates with JOURNAL_FULL.
-          runbook: "docs/monitoring.md#quoratejournalfilling"
+          runbook: "docs/troubleshooting.md#quoratejournalfilling"
       - alert: QuorateUpdatesUnsettled
         expr: quorate_journal_oldest_seconds > 60
         for: 5m
@@ -464,7 +464,7 @@ groups:
             CRDT updates on {{ $labels.instance }} are not settling
           description: >-
             This node may have their only copy.
-          runbook: "docs/monitoring.md#quorateupdatesunsettled"
+          runbook: "docs/troubleshooting.md#quorateupdatesunsettled"
       - alert: QuorateEscrowOverspent
         expr: >-
           sum by (job) (quorate_escrow_overspends)
@@ -477,7 +477,7 @@ groups:
             A bounded counter has spent rights twice
           description: >-
             Its value may be below zero.
-          runbook: "docs/monitoring.md#quorateescrowoverspent"
+          runbook: "docs/troubleshooting.md#quorateescrowoverspent"
       - alert: QuorateHistoryTrimmedEarly
         expr: rate(quorate_history_early_trims_total[5m]) > 0
         for: 15m
@@ -488,7 +488,7 @@ groups:
             {{ $labels.instance }} drops changes before their retention ends
           description: >-
             Slow watchers and reads in the past fail with COMPACTED sooner than planned.
-          runbook: "docs/monitoring.md#quoratehistorytrimmedearly"
+          runbook: "docs/troubleshooting.md#quoratehistorytrimmedearly"
       - alert: QuorateWatchLag
         expr: quorate_watch_lag_seconds > 60
         for: 5m
@@ -499,7 +499,7 @@ groups:
             A watcher on {{ $labels.instance }} is behind
           description: >-
             It fails with COMPACTED once its position is no longer retained.
-          runbook: "docs/monitoring.md#quoratewatchlag"
+          runbook: "docs/troubleshooting.md#quoratewatchlag"
       - alert: QuorateLeaseExpiryLag
         expr: quorate_lease_expiry_lag_seconds > 10
         for: 2m
@@ -510,7 +510,7 @@ groups:
             Leases on {{ $labels.instance }} outlive their deadlines
           description: >-
             Their keys remain, and their locks do not pass to the next waiter.
-          runbook: "docs/monitoring.md#quorateleaseexpirylag"
+          runbook: "docs/troubleshooting.md#quorateleaseexpirylag"
       - alert: QuorateBackgroundTaskFailing
         expr: rate(quorate_background_failures_total[2m]) > 0
         for: 10m
@@ -521,7 +521,7 @@ groups:
             The task {{ $labels.task }} keeps failing on {{ $labels.instance }}
           description: >-
             The node logs the cause as "background task: failed".
-          runbook: "docs/monitoring.md#quoratebackgroundtaskfailing"
+          runbook: "docs/troubleshooting.md#quoratebackgroundtaskfailing"
       - alert: QuorateBackupOld
         expr: >-
           time() - max without (instance) (quorate_backup_last_timestamp_seconds) > 26 * 3600
@@ -533,7 +533,7 @@ groups:
             The last backup of keyspace {{ $labels.keyspace }} is over 26 hours old
           description: >-
             A restore would lose all writes since then.
-          runbook: "docs/monitoring.md#quoratebackupold"
+          runbook: "docs/troubleshooting.md#quoratebackupold"
       - alert: QuorateBackupGap
         expr: >-
           max without (instance) (quorate_protection_gap{kind=~"hold_overrun|backup_gap"}) > 0
@@ -545,7 +545,7 @@ groups:
             A backup or mirror has missed changes of keyspace {{ $labels.keyspace }}
           description: >-
             Some of its past states cannot be restored.
-          runbook: "docs/monitoring.md#quoratebackupgap"
+          runbook: "docs/troubleshooting.md#quoratebackupgap"
       - alert: QuorateKeyspaceLeftOut
         expr: >-
           max without (instance) (quorate_protection_gap{kind=~"not_backed_up|not_mirrored"}) > 0
@@ -557,7 +557,7 @@ groups:
             Backups or mirrors leave out keyspace {{ $labels.keyspace }} ({{ $labels.kind }})
           description: >-
             A restore or promotion would bring back only the other keyspaces.
-          runbook: "docs/monitoring.md#quoratekeyspaceleftout"
+          runbook: "docs/troubleshooting.md#quoratekeyspaceleftout"
       - alert: QuorateMirrorLag
         expr: >-
           min without (instance) (quorate_mirror_lag_seconds) > 60
@@ -569,7 +569,7 @@ groups:
             Standby keyspace {{ $labels.keyspace }} is over a minute behind its source
           description: >-
             A promotion would lose the writes that it has not received.
-          runbook: "docs/monitoring.md#quoratemirrorlag"
+          runbook: "docs/troubleshooting.md#quoratemirrorlag"
       # Modes: 0 active, 1 read-only, 2 standby, 3 promoting, 4 restoring.
       - alert: QuorateKeyspaceInactive
         expr: >-
@@ -587,4 +587,4 @@ groups:
             Keyspace {{ $labels.keyspace }} has rejected writes for 15 minutes
           description: >-
             It is read-only, or a restore, switchover or promotion has stopped halfway.
-          runbook: "docs/monitoring.md#quoratekeyspaceinactive"
+          runbook: "docs/troubleshooting.md#quoratekeyspaceinactive"

@@ -234,10 +234,10 @@ fn each_alert_has_its_section_and_its_tests() {
         let notes = &alert["annotations"];
         assert!(!text(notes, "summary").is_empty(), "{name}");
         assert!(text(notes, "description").ends_with('.'), "{name}");
-        let section = format!("docs/monitoring.md#{}", name.to_lowercase());
+        let section = format!("docs/troubleshooting.md#{}", name.to_lowercase());
         assert_eq!(text(notes, "runbook"), section, "{name}");
     }
-    let book = read("docs/monitoring.md");
+    let book = read("docs/troubleshooting.md");
     let sections: Vec<&str> = book.lines().filter_map(|line| line.strip_prefix("### ")).collect();
     let set: BTreeSet<&str> = sections.iter().copied().collect();
     assert_eq!(set, names, "the runbook has one section for each alert");
