@@ -6,11 +6,12 @@ import pytest
 from cluster import REPOSITORY, Cluster
 
 BLOCK = re.compile(r"^(?:<!-- not run: ([^\n]*) -->\n+)?```(\w+)\n(.*?)^```", re.M | re.S)
+PAGES = ["python", "keyspaces", "transactions", "expiry", "watch", "leases", "crdt", "recipes"]
 
 
-@pytest.mark.parametrize("page", ["python.md", "recipes.md"])
+@pytest.mark.parametrize("page", PAGES)
 def test_page(cluster: Cluster, page: str) -> None:
-    text = (REPOSITORY / "docs" / page).read_text()
+    text = (REPOSITORY / "docs" / f"{page}.md").read_text()
     text = text.replace("127.0.0.1:7401", cluster.endpoints[0])
     files, commands = [], []
     for reason, language, block in BLOCK.findall(text):
