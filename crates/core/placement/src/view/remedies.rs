@@ -95,17 +95,17 @@ impl Cause {
             Self::SlowDisk => (
                 Warning,
                 "Check the disk with `iostat -x 1`, and stop its other writers or replace it. \
-                 Stop no other node meanwhile; see docs/gray-failures.md.",
+                 Stop no other node meanwhile; see docs/faults.md.",
             ),
             Self::Stalled => (
                 Warning,
                 "Check the node's CPU limit, its swapping, and the other load on its host. Stop \
-                 no other node meanwhile; see docs/gray-failures.md.",
+                 no other node meanwhile; see docs/faults.md.",
             ),
             Self::Late => (
                 Warning,
                 "Check the node's network for packet loss, a wrong MTU and saturation. Stop no \
-                 other node meanwhile; see docs/gray-failures.md.",
+                 other node meanwhile; see docs/faults.md.",
             ),
             Self::Unstable => {
                 (Notice, "Wait up to five minutes. The node's log names the link or the cause.")
@@ -115,7 +115,7 @@ impl Cause {
                 (Notice, "Its replicas have been rebuilt elsewhere. Start the node or remove it.")
             }
             Self::Clock => {
-                (Warning, "Synchronize the clocks, for example with NTP; see docs/clocks.md.")
+                (Warning, "Synchronize the clocks, for example with NTP; see docs/faults.md.")
             }
             Self::Warning => {
                 (Warning, "Correct what the warning names; the node's log has details.")
