@@ -15,8 +15,8 @@ On a terminal, kvctl prompts for passwords. Otherwise it reads one per line from
 const RIGHTS: &str = "\
 Key permissions, which need --prefix, --range, --exact or --all-keys:
   read      get and scan; conditions, previous values and increment results
-  write     put, delete, increment
-  watch     reserved for future use
+  write     put and delete; increments also need read
+  watch     watch changes; also needs read
   admin     grant and revoke key permissions
 Cluster permissions:
   discover  read the cluster map and API schema; implied by every other permission
