@@ -58,7 +58,7 @@ WITHOUT_CELLS = {
         etcd.Cluster MemberList
         etcd.Maintenance Alarm Status Defragment MoveLeader
     """,
-    "They act on a whole keyspace, which cells share; see `keyspaces`, `disaster` and `etcd`": """
+    "They act on a whole keyspace, which cells share; see `keyspaces`, `backup` and `etcd`": """
         Keyspaces CreateKeyspace AlterKeyspace DropKeyspace ListKeyspaces
         Backup Hold CutKeyspaces ExportCrdt ExportLeases Import RecordMirror ListMirrors
         Leases ListLeases
@@ -66,7 +66,7 @@ WITHOUT_CELLS = {
         etcd.Lease LeaseLeases
         etcd.Maintenance HashKV Snapshot
     """,
-    "They concern a sequence of writes, and a cell has one; see `history` and `etcd`": """
+    "They concern a sequence of writes, and a cell has one; see `watch` and `etcd`": """
         History Cut Watch
         Locks ObserveLock
         etcd.Watch Watch
@@ -82,7 +82,7 @@ WITHOUT_CELLS = {
         CrdtType CRDT_TYPE_GROW_COUNTER CRDT_TYPE_SET CRDT_TYPE_GROW_SET CRDT_TYPE_REGISTER
         CrdtType CRDT_TYPE_LWW CRDT_TYPE_MAP CRDT_TYPE_BOUNDED
     """,
-    "They last only during a restore or a promotion; see `disaster::modes`": """
+    "They last only during a restore or a promotion; see `backup::modes`": """
         KeyspaceMode KEYSPACE_MODE_PROMOTING KEYSPACE_MODE_RESTORING
     """,
     "They describe the request that creates a keyspace, not the keyspace": """
@@ -91,7 +91,7 @@ WITHOUT_CELLS = {
     "They change no result while all nodes are connected and current": """
         KeyspaceSettings placement serve_unconfirmed default_read default_max_staleness
     """,
-    "They matter only in a full keyspace; see `keyspaces` and `history`": """
+    "They matter only in a full keyspace; see `keyspaces` and `watch`": """
         KeyspaceSettings max_bytes retention_bytes
     """,
     "It matters only above 65,536 keys; see `etcd::large`": "KeyspaceSettings delete_in_parts",

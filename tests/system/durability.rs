@@ -6,7 +6,6 @@ mod cloned_dirs;
 pub(crate) mod crash_points;
 pub(crate) mod damage;
 mod damage_sweep;
-pub(crate) mod faults;
 mod faulty_disk;
 pub(crate) mod kills;
 mod lost_coordinators;

@@ -6,7 +6,7 @@ use futures::FutureExt;
 use quorate_tests::{Cluster, ClusterOptions};
 
 use crate::cluster::membership::kvctl;
-use crate::{api, crdt, disaster, etcd, keyspaces, transactions};
+use crate::{api, backup, crdt, etcd, keyspaces, transactions};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_input_is_refused_with_its_cause_and_changes_nothing() {
@@ -26,7 +26,7 @@ async fn bad_input_is_refused_with_its_cause_and_changes_nothing() {
     // These need an idle log, or no keyspace but their own.
     check!(transactions::limits::a_transaction_beyond_a_limit_names_it_and_changes_nothing);
     check!(keyspaces::lifecycle::bad_input_and_dry_runs_change_nothing);
-    check!(disaster::backups::bad_input_is_explained_and_changes_nothing);
+    check!(backup::backups::bad_input_is_explained_and_changes_nothing);
 
     kvctl(&cluster, &format!("keyspace create {} --etcd", etcd::KEYSPACE), 0);
     etcd::wait_serving(&etcd::connect(&cluster, 1)).await;

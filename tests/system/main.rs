@@ -4,15 +4,15 @@
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
 
 mod api;
+mod backup;
 mod cluster;
 mod compat;
 mod crdt;
-mod disaster;
 mod durability;
 mod etcd;
 mod guards;
-mod history;
 mod http;
+mod jepsen;
 mod keyspaces;
 mod leases;
 mod limits;
@@ -21,3 +21,4 @@ mod pairwise;
 mod security;
 mod timing;
 mod transactions;
+mod watch;

@@ -12,7 +12,7 @@ use quorate_tests::needs::{Need, met};
 use quorate_tests::{Cluster, ClusterOptions, until_async};
 
 use crate::cluster::membership::{is_whole, kvctl, map_where, start};
-use crate::history::watcher::{Watcher, keys};
+use crate::watch::watcher::{Watcher, keys};
 
 /// Sends 200 requests a second for uniformly chosen keys, a tenth of them puts. None may fail.
 async fn uniform_load(client: &Client) {

@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 
 use super::value_files::{self, inspect};
 use crate::cluster::membership::kvctl;
-use crate::history::watcher::{self, changes_after};
+use crate::watch::watcher::{self, changes_after};
 
 const DISK_BYTES: u64 = 900 << 20;
 /// Enough for several partitions in each shard.

@@ -73,7 +73,7 @@ async fn python_uses_gzip_health_checks_and_lists_of_addresses() {
     }
     let cluster = start(1).await;
     let mut python = Command::new("python3");
-    python.arg(binaries::repository().join("tests/python/etcd_transport.py"));
+    python.arg(binaries::repository().join("tests/protocol/etcd_transport.py"));
     let done =
         python.args([cluster.etcd_endpoint(KEYSPACE, 1), cluster.endpoint(1)]).output().unwrap();
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));

@@ -1,4 +1,4 @@
-//! The harness's workloads in named keyspaces. The suite `faults` runs more combinations.
+//! The harness's workloads in named keyspaces. The suite `jepsen` runs more combinations.
 
 use std::time::Duration;
 

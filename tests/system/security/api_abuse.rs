@@ -1,4 +1,4 @@
-//! A client that abuses the API (`python/attack.py`) does not affect other clients.
+//! A client that abuses the API (`protocol/attack.py`) does not affect other clients.
 
 use std::process::Command;
 

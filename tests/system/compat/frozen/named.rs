@@ -16,8 +16,8 @@ use quorate_tests::{Cluster, ClusterOptions, Exit, frozen, until};
 
 use super::features::run;
 use super::{archive, data};
+use crate::backup::support::spawn;
 use crate::cluster::membership::{kvctl, will_say};
-use crate::disaster::support::spawn;
 use crate::etcd::{connect, put};
 
 const DATA: &str = "named";

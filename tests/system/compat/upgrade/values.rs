@@ -19,7 +19,7 @@ use super::wait_version;
 use crate::cluster::membership::kvctl;
 use crate::durability::value_files;
 use crate::etcd::{KEYSPACE, Watch, connect, get, put, revision, wait_serving};
-use crate::history::watcher::{changes_after, cut, row};
+use crate::watch::watcher::{changes_after, cut, row};
 
 /// The number of keys in the etcd keyspace.
 const ETCD_KEYS: u32 = 40;

@@ -17,7 +17,7 @@ use quorate_tests::{Cluster, ClusterOptions, Exit, frozen, programs, until_async
 
 use super::wait_version;
 use crate::cluster::membership::kvctl;
-use crate::durability::faults::{assert_all_valid, plan};
+use crate::jepsen::{assert_all_valid, plan};
 
 /// The upgrade includes a rollback. The restart follows it, and so reads the new formats.
 fn upgrade(workload: Workload) -> Plan {

@@ -3,7 +3,7 @@
 use quorate_proto::v1::HoldRequest;
 
 use super::*;
-use crate::disaster::support::fill;
+use crate::backup::support::fill;
 
 fn hold(time: u64) -> HoldRequest {
     HoldRequest {

@@ -3,7 +3,7 @@
 use quorate_tests::{Cluster, ClusterOptions};
 
 use super::{Bank, assert_balanced, caught_up, fenced, follow, from, snapshot};
-use crate::disaster::support::{kvctl, kvctl_json, two_clusters};
+use crate::backup::support::{kvctl, kvctl_json, two_clusters};
 
 async fn assert_exact([source, standby]: &[Cluster; 2], bank: &Bank) {
     bank.advance();

@@ -11,7 +11,7 @@ use super::{
     Bank, accepts, assert_balanced, assert_has, caught_up, consent, definition, fenced, follow,
     from, kill_in_window, mode, snapshot, stopped,
 };
-use crate::disaster::support::{
+use crate::backup::support::{
     assert_same, command, contents, fill, kvctl, kvctl_fails, kvctl_json, small_cluster, spawn,
     two_clusters,
 };

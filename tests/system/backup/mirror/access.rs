@@ -8,7 +8,7 @@ use quorate_tests::cluster::Certificates;
 use quorate_tests::{ClusterOptions, Exit, WatchedProcess};
 
 use super::{accepts, assert_has, caught_up, fenced, from};
-use crate::disaster::support::{assert_same, command, fill, kvctl_fails};
+use crate::backup::support::{assert_same, command, fill, kvctl_fails};
 use crate::security::{anonymous, client_of, owns, start_with, token};
 
 #[tokio::test(flavor = "multi_thread")]

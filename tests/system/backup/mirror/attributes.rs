@@ -10,9 +10,7 @@ use quorate_tests::stepper::Stepper;
 use quorate_tests::{Cluster, ClusterOptions, until_async};
 
 use super::{assert_has, definition, follow, from, mode};
-use crate::disaster::support::{
-    command, contents, kvctl, kvctl_fails, small_cluster, two_clusters,
-};
+use crate::backup::support::{command, contents, kvctl, kvctl_fails, small_cluster, two_clusters};
 
 const HOUR: Duration = Duration::from_secs(3600);
 

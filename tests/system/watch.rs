@@ -1,4 +1,4 @@
-//! Change history: cuts, snapshot reads and watches.
+//! Watches, and the change history that they read, with its cuts and snapshot reads.
 
 mod access;
 mod bad_input;

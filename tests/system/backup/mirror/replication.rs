@@ -11,8 +11,8 @@ use super::{
     accepts, assert_has, caught_up, consent, definition, fenced, follow, from, kill_in_window,
     snapshot, stopped,
 };
-use crate::disaster::backups::location;
-use crate::disaster::support::{
+use crate::backup::backups::location;
+use crate::backup::support::{
     assert_same, command, contents, fill, kvctl, kvctl_fails, kvctl_json, spawn, two_clusters,
 };
 

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::{assert_has, fenced, follow, from};
-use crate::disaster::support::{kvctl, two_clusters};
+use crate::backup::support::{kvctl, two_clusters};
 
 const USER: &str = "app";
 const PASSWORD: &str = "correct horse";

@@ -5,7 +5,7 @@ use quorate_tests::cluster::Certificates;
 use quorate_tests::{ClusterOptions, WatchedProcess};
 
 use super::{assert_has, caught_up, fenced, from};
-use crate::disaster::support::{command, kvctl, kvctl_fails};
+use crate::backup::support::{command, kvctl, kvctl_fails};
 use crate::security::{client_of, owns, start_with};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,7 @@ use quorate_tests::Cluster;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use super::from;
-use crate::disaster::support::{kvctl, kvctl_fails, spawn, two_clusters};
+use crate::backup::support::{kvctl, kvctl_fails, spawn, two_clusters};
 
 #[derive(Clone, Copy, Debug)]
 enum Step {

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::{
     accepts, assert_has, definition, fenced, follow, from, kill_in_window, mode, snapshot, stopped,
 };
-use crate::disaster::support::{
+use crate::backup::support::{
     assert_same, command, contents, fill, kvctl, kvctl_fails, kvctl_json, spawn, two_clusters,
 };
 

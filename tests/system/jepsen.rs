@@ -1,4 +1,5 @@
-//! The workloads of the harness under faults. Kills at specific moments are in the suite `kills`.
+//! Jepsen-style tests: clients run workloads under faults, and a checker verifies their history.
+//! Kills at specific moments are in the suite `kills`.
 
 use std::time::Duration;
 

@@ -10,7 +10,7 @@ use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, until_async};
 
 use super::calls::{Caller, checkpoint, cut, hold, mode};
-use crate::disaster::support::kvctl;
+use crate::backup::support::kvctl;
 
 async fn user(cluster: &Cluster, name: &str, grants: Vec<Grant>) -> Caller {
     cluster.add_user(name, grants).await;
