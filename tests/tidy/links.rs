@@ -214,19 +214,28 @@ fn paths_in_documents_exist() {
 
 #[test]
 fn every_page_is_in_docs_and_listed_in_the_index() {
-    const INDEX: &str = "docs/README.md";
     /// Files that readers and hosts look for by name.
-    const ENTRY_POINTS: [&str; 4] =
-        [INDEX, "README.md", ".github/CONTRIBUTING.md", ".github/SECURITY.md"];
-    let listed = links(&fs::read_to_string(repository().join(INDEX)).expect("the index"));
-    let is_listed = |page: &str| listed.iter().any(|link| link.target == page);
+    const ENTRY_POINTS: [&str; 6] = [
+        "README.md",
+        "crates/README.md",
+        "docs/README.md",
+        "tests/README.md",
+        ".github/CONTRIBUTING.md",
+        ".github/SECURITY.md",
+    ];
+    let mut listed = Vec::new();
+    for directory in ["docs", "docs/internals"] {
+        let index = repository().join(directory).join("README.md");
+        let index = fs::read_to_string(index).expect("the index");
+        listed.extend(links(&index).iter().map(|link| format!("{directory}/{}", link.target)));
+    }
     let stray: Vec<String> = documents()
         .into_iter()
         .map(|document| document.path)
         .filter(|path| !ENTRY_POINTS.contains(&path.as_str()))
-        .filter(|path| !path.strip_prefix("docs/").is_some_and(is_listed))
+        .filter(|path| !listed.contains(path))
         .collect();
-    assert_none("Markdown belongs in docs/, with a link from docs/README.md", &stray);
+    assert_none("Markdown belongs in docs/, with a link from its directory's README.md", &stray);
 }
 
 /// Messages, comments, scripts and alerts name pages by their path from the top.
