@@ -30,7 +30,7 @@ use dev::Dev;
 use shell::Shell;
 
 /// The pages whose examples share one `kvnode dev`.
-const SHARED_PAGES: [&str; 13] = [
+const SHARED_PAGES: [&str; 14] = [
     "docs/tutorial.md",
     "docs/concepts.md",
     "docs/api.md",
@@ -43,7 +43,8 @@ const SHARED_PAGES: [&str; 13] = [
     "docs/leases.md",
     "docs/crdt.md",
     "docs/kvctl.md",
-    "docs/disaster-recovery.md",
+    "docs/backups.md",
+    "docs/standby.md",
 ];
 
 /// The page that `go_example` runs.
@@ -57,6 +58,15 @@ fn cluster() -> Shell {
     shell
 }
 
+/// Follows pages that also use the HTTP API, on one `kvnode dev`.
+fn follow_with_curl(test: &str, pages: &[&str]) {
+    if met(test, Need::Curl) {
+        let mut dev = Dev::start();
+        pages.iter().for_each(|page| dev.follow(page));
+        dev.stop();
+    }
+}
+
 #[test]
 fn quick_start() {
     let mut shell = Shell::new();
@@ -67,9 +77,11 @@ fn quick_start() {
     for step in &mut steps {
         step.command = step.command.replace("cargo kvctl ", "kvctl ");
     }
-    let [dev, test, put, get, status, install] = &steps[..] else { panic!("{steps:#?}") };
+    let [dev, put, get, stale, test, demo, install] = &steps[..] else { panic!("{steps:#?}") };
     assert!(install.command.starts_with("cargo install "), "tests/install.sh runs it");
     assert!(page::read(".ci/run").contains(&test.command), "CI runs it");
+    assert!(page::read(&demo.command).contains("--bin kvharness -- demo"));
+    assert!(page::read(".ci/run").contains(&demo.command), "CI runs it");
 
     let arguments = dev.command.strip_prefix("cargo run --bin kvnode -- ").expect("it builds too");
     let mut dev = WatchedProcess::spawn(&mut shell.server(&format!("kvnode {arguments}")));
@@ -78,7 +90,8 @@ fn quick_start() {
     }
     let kill = dev.line(&["kill -9 "]);
     dev.line(&["ready: 8 of 8 shards have leaders"]);
-    [put, get, status].into_iter().for_each(|step| shell.step(step));
+    [put, get, stale].into_iter().for_each(|step| shell.step(step));
+    shell.expect("kvctl status", &["8 of 8 shards serve; 3 of 3 nodes answer"]);
 
     shell.expect(&kill, &[]);
     dev.line(&["n2 was killed (signal 9)"]);
@@ -121,7 +134,7 @@ fn discovery() {
 #[test]
 #[ignore = "full tier"]
 fn keyspaces() {
-    cluster().run("docs/keyspaces.md");
+    follow_with_curl("keyspaces", &["docs/keyspaces.md"]);
 }
 
 #[test]
@@ -203,34 +216,28 @@ fn api_from_grpcurl() {
 
 #[test]
 fn rust_examples_are_the_compiled_ones() {
-    for (path, name) in [
-        ("docs/api.md", "hello"),
-        ("docs/transactions.md", "transactions"),
-        ("docs/crdt.md", "crdt"),
-        ("docs/recipes.md", "recipes"),
-    ] {
+    let mut blocks = page::blocks(&page::read("docs/rust.md"));
+    blocks.retain(|block| block.language == "rust");
+    for name in ["hello", "transactions", "crdt", "recipes"] {
         let compiled = page::read(&format!("crates/client/examples/{name}.rs"));
-        let mut blocks = page::blocks(&page::read(path));
-        blocks.retain(|block| block.language == "rust");
-        assert!(!blocks.is_empty(), "{path} has no example");
-        assert!(blocks.iter().all(|block| compiled.contains(&block.text)), "{path}");
+        let before = blocks.len();
+        blocks.retain(|block| !compiled.contains(&block.text));
+        assert!(blocks.len() < before, "the page shows nothing of {name}.rs");
     }
+    let headings: Vec<_> = blocks.into_iter().map(|block| block.heading).collect();
+    assert!(headings.is_empty(), "these examples are not compiled: {headings:?}");
 }
 
 #[test]
 #[ignore = "full tier"]
 fn transactions_and_expiry() {
-    let mut shell = cluster();
-    shell.run("docs/transactions.md");
-    shell.run("docs/expiry.md");
+    follow_with_curl("transactions_and_expiry", &["docs/transactions.md", "docs/expiry.md"]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn leases_and_watch() {
-    let mut shell = cluster();
-    shell.run("docs/leases.md");
-    shell.run("docs/watch.md");
+    follow_with_curl("leases_and_watch", &["docs/leases.md", "docs/watch.md"]);
 }
 
 #[tokio::test]
@@ -260,6 +267,9 @@ async fn transactions_from_rust() {
 #[tokio::test]
 #[ignore = "full tier"]
 async fn crdt() {
+    if !met("crdt", Need::Curl) {
+        return;
+    }
     let mut dev = Dev::start();
     dev.follow("docs/crdt.md");
     let config = ClientConfig::new([dev.shell.with_leased_ports("127.0.0.1:7401")]).unwrap();
@@ -290,6 +300,7 @@ fn security() {
     let mut shell = Shell::new();
     shell.expect("export QUORATE_SHARDS=8", &[]);
     shell.run("docs/security.md");
+    shell.run("docs/permissions.md");
 }
 
 #[test]
@@ -312,19 +323,32 @@ fn recovery() {
     let mut shell = cluster();
     shell.expect("kvctl put greeting hello && kvctl verify", &["OK"]);
     shell.stop();
-    shell.run("docs/upgrades.md");
-    shell.run("docs/recovery.md");
-    shell.expect("kvctl get greeting", &["hello"]);
+    let mut has_recovered = false;
+    shell.run_with("docs/recovery.md", |shell, heading| {
+        // Only a stopped node can be inspected.
+        if heading == "Inspect a data directory" {
+            shell.expect("kvctl get greeting", &["hello"]);
+            shell.stop();
+            has_recovered = true;
+        }
+        true
+    });
+    assert!(has_recovered, "the recovered data was not checked");
 }
 
 #[test]
 #[ignore = "full tier"]
 fn disaster_recovery() {
     let mut shell = cluster();
-    shell.run_with("docs/disaster-recovery.md", |shell, heading| {
+    shell.run_with("docs/backups.md", |shell, heading| {
+        // The continuous backup and the rebuilt cluster are no longer needed.
+        if heading == "Verify and prune" {
+            shell.jobs.truncate(3);
+        }
+        true
+    });
+    shell.run_with("docs/standby.md", |shell, heading| {
         match heading {
-            // The continuous backup and the rebuilt cluster are no longer needed.
-            "Verify and prune" | "Keep a standby" => shell.jobs.truncate(3),
             "Promote after a loss" => shell.jobs[..3].iter().for_each(|it| it.signal(Signal::STOP)),
             "Fail back" => {
                 shell.jobs[..3].iter().for_each(|node| node.signal(Signal::CONT));

@@ -37,17 +37,7 @@ impl Dev {
                     await_all_nodes(shell);
                 }
                 "Add a node" if page == "docs/tutorial.md" => enter("add", "n4 started"),
-                "CAP" => {
-                    // The stale read needs n1 to have applied everything.
-                    shell.expect("kvctl --endpoints 127.0.0.1:7401 verify", &[]);
-                    enter("kill 2", "n2 was killed");
-                    enter("kill 3", "n3 was killed");
-                }
                 "Cut the links" => enter("partition 1", "n1-n3"),
-                "Lose the majority" => {
-                    enter("partition 2", "n2-n3");
-                    await_success(shell, "! kvctl shards | grep -v 'SHARD\\|no leader'");
-                }
                 "Heal" => {
                     enter("heal", "all links are up");
                     await_success(shell, "kvctl health && kvctl -k votes scan --exact");
@@ -59,11 +49,6 @@ impl Dev {
             }
             true
         });
-        if page == "docs/concepts.md" {
-            enter("start 2", "n2 started");
-            enter("start 3", "n3 started");
-            await_all_nodes(&self.shell);
-        }
         if page == "docs/tutorial.md" {
             self.stop();
             self.terminal = launch(&self.shell, "kvnode dev --fresh");
