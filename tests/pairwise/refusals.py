@@ -80,7 +80,7 @@ MISSING = [
 
 # If several apply to a cell, any of their reasons will do. USAGE is a client's own refusal.
 REFUSALS = [
-    # Authentication: docs/security.md.
+    # Authentication: docs/security.md and docs/permissions.md.
     Refusal("UNAUTHENTICATED", "A request needs a user", user="anonymous"),
     Refusal("PERMISSION_DENIED", "It needs `write`", user="reader",
             operation=f"not {READS} crdt-read"),
