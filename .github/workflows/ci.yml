@@ -1,5 +1,5 @@
 # Runs the default tier on each push and pull request, and the full tier every night.
-# See docs/internals/testing.md#hosted-ci.
+# See docs/internals/contributing.md#hosted-ci.
 name: CI
 
 on:

@@ -1,5 +1,5 @@
 # Builds the packages of the last frozen version, and attaches them to a draft release.
-# See docs/internals/releasing.md.
+# See docs/internals/contributing.md#releasing.
 name: Release
 
 on: workflow_dispatch

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Applies the patches with seeded bugs to a copy of the source, and fails if a simulator or a unit
-# test misses one. See docs/internals/testing.md#seeded-bugs.
+# test misses one. See docs/internals/contributing.md#seeded-bugs.
 #
 #   hunt.sh            hunt the bugs; QUORATE_BUGS (comma-separated) limits those of the Raft core
 #   hunt.sh --kvnode   also build target/bugs/kvnode, for the bugs that need real nodes

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
 """Runs a pairwise sample of operations, APIs and settings on one cluster, and reports every cell
-that differs from the model. See docs/internals/testing.md."""
+that differs from the model. See docs/internals/contributing.md#pairwise-suite."""
 
 import argparse
 import os

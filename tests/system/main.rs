@@ -1,4 +1,4 @@
-//! System tests, which run real processes. See docs/internals/testing.md.
+//! System tests, which run real processes. See docs/internals/contributing.md#testing.
 //!
 //! They form one binary, so that they are linked once and run concurrently.
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
