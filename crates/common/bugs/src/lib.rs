@@ -1,7 +1,7 @@
 //! Seeded bugs and crash points for test builds.
 //!
 //! Enabling one deliberate bug at a time shows that the tests can detect it; see
-//! docs/internals/testing.md#seeded-bugs. Each bug is declared and added by a patch in
+//! docs/internals/contributing.md#seeded-bugs. Each bug is declared and added by a patch in
 //! `tests/bugs`; the product contains none.
 //!
 //! A patch of the Raft core gets a [`Bugs`] with its configuration, and the others call `selected`.

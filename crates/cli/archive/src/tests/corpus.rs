@@ -1,4 +1,4 @@
-//! Replays the fuzzing corpus and mutations of it. See docs/internals/testing.md#fuzzing.
+//! Replays the fuzzing corpus and mutations of it. See docs/internals/contributing.md#fuzzing.
 
 use crate as archive;
 

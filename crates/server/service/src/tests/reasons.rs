@@ -145,12 +145,12 @@ fn row(reason: Reason) -> Row {
         ),
         Reason::Compacted | Reason::NotRecording | Reason::NoLease | Reason::Fenced => elsewhere(
             "it takes the sweeper and the lease service",
-            "tests/system/history/bad_input.rs",
+            "tests/system/watch/bad_input.rs",
             "invalid_requests_are_rejected_with_their_reason",
         ),
         Reason::WrongMode => elsewhere(
             "it takes the controller and the sweeper",
-            "tests/system/disaster/service.rs",
+            "tests/system/backup/service.rs",
             "a_new_mode_epoch_fences_checkpoints",
         ),
         Reason::NotTransferred => elsewhere(
