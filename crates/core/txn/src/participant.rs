@@ -109,8 +109,11 @@ impl<'a> Participant<'a> {
         if let Some(conflict) = self.wait_or_die(&ticket, rejected_for).await? {
             return Ok(Err(conflict));
         }
-        // Once the intents are held, the keys can no longer expire.
-        self.replica.expire(&self.overdue);
+        // A key can expire only between its previous intent and the next one.
+        if !self.overdue.is_empty() {
+            proposer::flush(self.node, self.shard);
+            self.replica.expire(&self.overdue);
+        }
         Ok(Ok(ticket))
     }
 

@@ -8,7 +8,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_proto::raft::v1::{
     Command, GetOutcomeRequest, GetOutcomeResponse, LockSet, PrepareShardRequest,
-    PrepareShardResponse, ProgramRefusal, ResolveShardRequest, ResolveShardResponse,
+    PrepareShardResponse, ProgramRefusal, ResolveShardRequest, ResolveShardResponse, Tick,
 };
 use quorate_proto::v1::{Failure, Reason, ScanRow};
 use quorate_proto::version::STEPS_LEVEL;
@@ -284,12 +284,17 @@ impl Replica for LocalReplica {
         result.map(move |result| result.unwrap_or_else(unknown)).boxed()
     }
 
-    // The simulated leader expires keys only in the background.
-    fn find_overdue(&self, _: Arc<LockSet>) -> BoxFuture<'_, Result<Vec<Bytes>, Failure>> {
-        ready(Ok(Vec::new())).boxed()
+    fn find_overdue(&self, locks: Arc<LockSet>) -> BoxFuture<'_, Result<Vec<Bytes>, Failure>> {
+        let (rows, now) = (self.rows(), self.host.clock_ms());
+        let is_due =
+            |key: &Bytes| rows.get(key).and_then(|it| it.expiry).is_some_and(|it| it <= now);
+        ready(Ok(locks.keys.iter().map(|lock| lock.key.clone()).filter(is_due).collect())).boxed()
     }
 
-    fn expire(&self, _: &[Bytes]) {}
+    fn expire(&self, keys: &[Bytes]) {
+        let tick = Tick { expire: keys.to_vec(), ..Tick::default() };
+        drop(self.propose(command::tick(tick, self.host.clock_ms()), LogTime(0)));
+    }
 
     fn read_locked(
         &self,

@@ -13,7 +13,7 @@ use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, Map};
 use quorate_txn::{Event, WaitKind, key_locks};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::client::Client;
 use crate::cluster::{Report, eventually, is_clean, range_shards, simulate};
@@ -89,6 +89,24 @@ fn a_write_to_a_reserved_key_goes_first_and_costs_no_attempt() {
         assert_eq!(world.state().shard(1).committed().rows[&key(0)].value, "6");
     });
     assert_eq!(report.tally["attempt"], 1);
+}
+
+#[test]
+fn a_key_that_becomes_overdue_under_an_intent_expires_before_the_next_one() {
+    run(async |world| {
+        let mut client = Client::new(world);
+        let Kind::Key(mut expiring) = put(key(3), "7") else { unreachable!() };
+        expiring.ttl = ms(1_000).try_into().ok();
+        let deadline = Instant::now() + ms(1_000);
+        client.commit(program([Kind::Key(expiring)])).await.unwrap();
+        sleep_until(deadline - COMMIT_LATENCY).await;
+        client.commit(program([add(0, 1), get(3)])).await.unwrap();
+        yield_now().await;
+        yield_now().await;
+        assert!(is_locked(&world.state(), 2), "the Resolve is held back");
+        client.commit(transfer(0, 3)).await.unwrap();
+        assert_eq!(world.state().oracle.model[&key(3)].value, "1");
+    });
 }
 
 #[test]
