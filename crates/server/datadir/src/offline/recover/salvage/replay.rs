@@ -74,7 +74,7 @@ pub(super) fn replay(
                     rows.erase(span_of(RowKind::User, keyspace, &range.start, &range.end));
                 }
                 if let Some(decision) = decision {
-                    rows.written.remove(decision.as_bytes());
+                    rows.erase(point(&decision));
                 }
                 // Whatever was written in place of an unknown row is made up.
                 for key in &missed_keys {
