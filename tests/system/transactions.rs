@@ -141,7 +141,7 @@ async fn wait_listed(
 async fn commit_unresolved(cluster: &Cluster, client: &Client, program: Program) -> CommitResponse {
     hold(cluster, DECIDE);
     let pending = spawn_commit(client, program);
-    wait_listed(client, |it| it.shards.len() >= 2).await;
+    wait_listed(client, |it| it.shards.iter().any(|shard| *shard != it.coordinator_shard)).await;
     hold(cluster, RESOLVE);
     release(cluster, DECIDE);
     pending.await.expect("no panic").expect("a commit")

@@ -43,7 +43,7 @@ async fn kvctl_shows_a_blocked_transaction_and_its_waiter() {
     // The client's retries would be listed as waiters too.
     let (mut stub, sent) = (TxnClient::new(cluster.channel(1)), request("", transfer(&keys)));
     let holder = tokio::spawn(async move { stub.commit(within(TIMEOUT, sent)).await });
-    wait_listed(&client, |it| it.shards.len() == 2).await;
+    wait_listed(&client, |it| it.shards == [2]).await;
 
     let add = txn::program().then(txn::increment(keys[1].clone(), 10)).build();
     for (program, reason) in
@@ -57,7 +57,7 @@ async fn kvctl_shows_a_blocked_transaction_and_its_waiter() {
     wait_listed(&client, |it| it.waiter_count == 0).await;
     let waiter = spawn_commit(&client, add);
     let listed = wait_listed(&client, |it| it.waiter_count == 1).await;
-    assert_eq!((listed.committed, listed.coordinator_shard, listed.intent_count), (false, 1, 2));
+    assert_eq!((listed.committed, listed.coordinator_shard, listed.intent_count), (false, 1, 1));
     assert_eq!(listed.waiters[0].key, keys[1]);
     let id = format!("{:x}", listed.id);
     let (all, one) = (kvctl(&cluster, "txns", 0), kvctl(&cluster, &format!("txns {id}"), 0));
@@ -109,7 +109,7 @@ async fn a_cancel_bars_a_prepared_transaction() {
     let sent = in_session(&cluster, request("", transfer(&keys))).await;
     hold(&cluster, DECIDE);
     let (outcome, ()) = tokio::join!(commit(&cluster, 1, sent.clone()), async {
-        wait_listed(&cluster.client(), |it| it.shards.len() == 2).await;
+        wait_listed(&cluster.client(), |it| it.shards == [2]).await;
         assert_eq!(cancel(&cluster, 1, &sent).await.result(), CancelResult::Barred);
         release(&cluster, DECIDE);
     });

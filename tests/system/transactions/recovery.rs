@@ -95,7 +95,7 @@ async fn check_intents_survive(
     let commit_time = commit_unresolved(cluster, &client, with_range).await.log_time;
     hold(cluster, DECIDE);
     let pending = spawn_commit(&client, transfer(&prepared));
-    wait_listed(&client, |it| it.anchor == prepared[0] && it.shards.len() == 2).await;
+    wait_listed(&client, |it| it.anchor == prepared[0] && it.shards.len() == 1).await;
 
     change(cluster).await;
     wait_listed(&client, |it| it.intents.iter().any(|intent| intent.key == decided[1])).await;
@@ -180,7 +180,7 @@ async fn a_disk_at_its_reserve_still_resolves() {
     let client = cluster.client();
     hold(&cluster, DECIDE);
     let pending = spawn_commit(&client, transfer(&keys));
-    wait_listed(&client, |it| it.shards.len() == 2).await;
+    wait_listed(&client, |it| it.shards.len() == 1).await;
     disk.leave_free(128 << 20);
     until_async("the reserve is in use", TIMEOUT, || async {
         cluster.status(1).await?.disk.filter(|disk| disk.level() == DiskLevel::Low)

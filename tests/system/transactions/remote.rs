@@ -28,7 +28,7 @@ async fn a_lost_anchor_is_listed_and_blocks_only_its_keys_until_it_returns() {
 
     hold(&cluster, DECIDE);
     let pending = spawn_commit(&client, transfer(&keys));
-    let prepared = wait_listed(&client, |it| it.shards.len() == 2).await;
+    let prepared = wait_listed(&client, |it| it.shards.len() == 1).await;
     pending.abort();
     cluster.kill(anchor.node_id);
     release(&cluster, DECIDE);

@@ -37,7 +37,7 @@ async fn ack_all_is_delivered_refused_or_reported() {
     hold(&cluster, DECIDE);
     let mut stub = TxnClient::new(cluster.channel(leader));
     let (first, ()) = tokio::join!(stub.commit(sent.clone()), async {
-        wait_listed(&client, |it| !it.committed && it.shards.len() == 2).await;
+        wait_listed(&client, |it| !it.committed && it.shards.len() == 1).await;
         cluster.kill(leader % 3 + 1);
         release(&cluster, DECIDE);
     });

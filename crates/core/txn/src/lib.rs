@@ -40,6 +40,6 @@ pub use barrier::cut_priority_us;
 pub use coordinator::{Committed, Transaction};
 pub use environment::{Applied, Environment, Replica};
 pub use event::{AbortCause, Event};
-pub use locks::key_locks;
+pub use locks::{contended_key, key_locks};
 pub use protocol::Protocol;
 pub use wait_queue::{WaitKind, WaitQueues, WaitTicket, Waiter};

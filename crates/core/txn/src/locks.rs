@@ -14,7 +14,8 @@ pub fn key_locks(keys: impl IntoIterator<Item = (Bytes, bool)>) -> LockSet {
 }
 
 /// Returns a key that both sets cover and at least one may write.
-pub(crate) fn contended_key<'a>(a: &'a LockSet, b: &'a LockSet) -> Option<&'a Bytes> {
+#[must_use]
+pub fn contended_key<'a>(a: &'a LockSet, b: &'a LockSet) -> Option<&'a Bytes> {
     among_keys(a, b)
         .or_else(|| in_ranges(&a.keys, b))
         .or_else(|| in_ranges(&b.keys, a))

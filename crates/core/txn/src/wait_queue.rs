@@ -155,6 +155,20 @@ impl WaitQueues {
         waiters
     }
 
+    /// Returns the attempts that a shard coordinates and has yet to log, with the keys that they
+    /// keep from other transactions.
+    #[must_use]
+    pub fn reservations(&self, shard: GroupId) -> Vec<(TxnAttempt, Arc<LockSet>)> {
+        let entries = self.entries.lock();
+        let proposed = entries.of(shard).filter(|(_, entry)| entry.is_proposed());
+        let attempts =
+            proposed.filter_map(|(_, entry)| Some((&entry.prepare.as_ref()?.attempt, entry)));
+        attempts
+            .filter(|(attempt, _)| attempt.coordinator_shard == shard.0)
+            .map(|(attempt, entry)| (attempt.clone(), entry.locks.clone()))
+            .collect()
+    }
+
     pub(crate) fn enter_prepare(
         self: &Arc<Self>,
         shard: GroupId,
@@ -203,9 +217,18 @@ impl WaitQueues {
 
     /// Wakes the Prepares that belong to a finished attempt or wait for it.
     pub(crate) fn wake_for(&self, shard: GroupId, id: &Bytes) {
-        let behind = PrepareState::BehindHolder(id.clone());
-        for prepare in self.entries.lock().prepares(shard) {
-            if prepare.attempt.id == id || prepare.state == behind {
+        let entries = self.entries.lock();
+        let is_its = |at| {
+            let entry: Option<&Entry> = entries.by_position.get(at);
+            entry.and_then(|it| it.prepare.as_ref()).is_some_and(|it| it.attempt.id == id)
+        };
+        for prepare in entries.prepares(shard) {
+            let waits_for_it = match &prepare.state {
+                PrepareState::BehindHolder(holder) => holder == id,
+                PrepareState::BehindEntry(at) => is_its(at),
+                PrepareState::New | PrepareState::Proposed => false,
+            };
+            if waits_for_it || prepare.attempt.id == id {
                 prepare.wake.notify_one();
             }
         }

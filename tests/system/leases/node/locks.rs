@@ -105,7 +105,7 @@ async fn a_key_that_commits_after_the_revocation_of_its_lease_is_deleted() {
     let [first, second] = keys.clone().map(|key| quorate_client::txn::put(key, "v").lease(lease));
     arm(&cluster, 1, "HoldDecide");
     let revoke = async {
-        wait_for_metric(&cluster, "quorate_txn_prepared", 2).await;
+        wait_for_metric(&cluster, "quorate_txn_prepared", 1).await;
         client.revoke_lease(lease).await.unwrap();
         disarm(&cluster, 1, "HoldDecide");
     };

@@ -164,7 +164,6 @@ impl<'a> Attempt<'a> {
             proposer::flush(node, shard);
         }
         let mut proposal = self.replica.propose(command, self.prepares.latest);
-        drop(reserved);
         let releasing = node.releasing.claim((shard, id.clone()));
         node.waits.wake_for(shard, id);
         delivery::forget_if_due(node, shard);
@@ -178,7 +177,7 @@ impl<'a> Attempt<'a> {
                 proposal.await
             }
         };
-        drop(releasing);
+        drop((reserved, releasing));
         node.waits.wake_for(shard, id);
         match applied {
             Ok(applied) => self.interpret(applied, result).map(Ok),

@@ -31,7 +31,7 @@ pub(super) fn merge(
             }
         }
     }
-    let mut transactions: Vec<_> = by_id.into_values().collect();
+    let mut transactions: Vec<_> = by_id.into_values().filter(|it| !it.shards.is_empty()).collect();
     for transaction in &mut transactions {
         transaction.committed = committed.contains(&transaction.id);
         transaction.shards.sort_unstable();
@@ -99,6 +99,15 @@ mod tests {
         let decision = |id| PreparedTransaction { committed: true, ..part(id, 2, 0) };
         let reports = [report(1, vec![decision(7), decision(8)]), report(2, vec![part(7, 2, 0)])];
         assert_eq!(merge([1, 2].into(), reports).transactions, [decision(7)]);
+    }
+
+    #[test]
+    fn a_reservation_adds_its_waiters_to_the_intents_in_other_shards() {
+        let reserved =
+            |id| PreparedTransaction { shards: Vec::new(), intent_count: 0, ..part(id, 1, 0) };
+        let reports = [report(1, vec![reserved(7), reserved(8)]), report(2, vec![part(7, 2, 3)])];
+        let merged = PreparedTransaction { waiter_count: 2, ..part(7, 2, 3) };
+        assert_eq!(merge([1, 2].into(), reports).transactions, [merged]);
     }
 
     #[test]

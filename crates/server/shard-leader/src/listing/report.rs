@@ -1,5 +1,5 @@
 //! One node's report. It has an entry for each transaction in each local replica, and an entry
-//! without a shard for each decision.
+//! without a shard for each decision, and for each reservation that others wait for.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::raft::v1::ListIntentsResponse;
+use quorate_proto::raft::v1::{ListIntentsResponse, TxnAttempt};
 use quorate_proto::v1::{
     ClusterMap, ListTransactionsRequest, PreparedTransaction, TxnIntent, TxnWaiter,
 };
 use quorate_raft::GroupId;
 use quorate_router::node_context::{NodeContext, duration};
 use quorate_state_machine::Holder;
+use quorate_txn::{WaitKind, Waiter, contended_key};
 
 use crate::replica::LocalReplica;
 
@@ -42,6 +43,7 @@ pub(super) fn report(
 ) -> ListIntentsResponse {
     let is_selected = |id: &Bytes| filter.id.is_empty() || filter.id == id;
     let (mut shards, mut parts, mut decided) = (Vec::new(), Vec::new(), Vec::new());
+    let mut reserved = Vec::new();
     for (keyspace, shard) in selected_shards(map, filter) {
         let Some(replica) = LocalReplica::find(node_ctx, GroupId(shard)) else { continue };
         let (leadership, watermark) = (replica.shard.leadership(), replica.shard.watermark());
@@ -56,6 +58,17 @@ pub(super) fn report(
             covers,
             holder: it.clone(),
         }));
+        for (attempt, locks) in node_ctx.waits.reservations(GroupId(shard)) {
+            if is_selected(&attempt.id) && !watermark.intents.contains(&attempt.id) {
+                let blocked = |waiter: &Waiter| {
+                    contended_key(&locks, &waiter.locks)
+                        .filter(|_| waiter.kind == WaitKind::Transaction)
+                        .cloned()
+                };
+                let entry = entry(keyspace, &attempt, waiters(node_ctx, GroupId(shard), blocked));
+                reserved.extend((entry.waiter_count > 0).then_some(entry));
+            }
+        }
         let ids = watermark.decisions.iter().map(|it| it.attempt.id.clone());
         decided.extend(ids.filter(is_selected));
     }
@@ -65,6 +78,7 @@ pub(super) fn report(
         take_fitting(parts.iter().filter_map(|part| part.describe(node_ctx, now_ms)));
     let committed = |id| PreparedTransaction { id, committed: true, ..Default::default() };
     transactions.extend(take_fitting(decided.into_iter().map(committed)).0);
+    transactions.extend(take_fitting(reserved).0);
     ListIntentsResponse { transactions, shards, more }
 }
 
@@ -98,20 +112,13 @@ struct Part<'a> {
 
 impl Part<'_> {
     fn describe(&self, node_ctx: &NodeContext, now_ms: u64) -> Option<PreparedTransaction> {
-        let (attempt, waiters) = (&self.holder.attempt, self.waiters(node_ctx));
+        let waiters = waiters(node_ctx, self.shard, |it| self.holder.conflict_with(&it.locks));
         (self.covers || !waiters.is_empty()).then(|| PreparedTransaction {
-            id: attempt.id.clone(),
-            keyspace: self.keyspace.to_owned(),
-            anchor: attempt.anchor.clone(),
-            coordinator_shard: attempt.coordinator_shard,
-            coordinator_term: attempt.coordinator_term,
             age: Some(duration(Duration::from_millis(intent_age_ms(&self.holder, now_ms)))),
-            committed: false,
             shards: vec![self.shard.0],
             intents: self.intents().take(DETAILS_MAX).collect(),
             intent_count: self.holder.intent_count() as u64,
-            waiter_count: waiters.len() as u64,
-            waiters: waiters.into_iter().take(DETAILS_MAX).collect(),
+            ..entry(self.keyspace, &self.holder.attempt, waiters)
         })
     }
 
@@ -122,16 +129,35 @@ impl Part<'_> {
         let ranges = self.holder.ranges().iter().cloned();
         keys.chain(ranges.map(move |range| intent(Bytes::new(), Some(range), false)))
     }
+}
 
-    fn waiters(&self, node_ctx: &NodeContext) -> Vec<TxnWaiter> {
-        let blocked = node_ctx.waits.waiters(self.shard).into_iter().filter_map(|waiter| {
-            Some(TxnWaiter {
-                key: self.holder.conflict_with(&waiter.locks)?,
-                kind: waiter.kind.name().to_owned(),
-                node_id: node_ctx.node.0,
-                waited: Some(duration(waiter.waited)),
-            })
-        });
-        blocked.collect()
+/// Describes an attempt without its intents.
+fn entry(keyspace: &str, attempt: &TxnAttempt, waiters: Vec<TxnWaiter>) -> PreparedTransaction {
+    PreparedTransaction {
+        id: attempt.id.clone(),
+        keyspace: keyspace.to_owned(),
+        anchor: attempt.anchor.clone(),
+        coordinator_shard: attempt.coordinator_shard,
+        coordinator_term: attempt.coordinator_term,
+        waiter_count: waiters.len() as u64,
+        waiters: waiters.into_iter().take(DETAILS_MAX).collect(),
+        ..PreparedTransaction::default()
     }
+}
+
+/// Returns the requests in a shard for which `blocked` names a key.
+fn waiters(
+    node_ctx: &NodeContext,
+    shard: GroupId,
+    blocked: impl Fn(&Waiter) -> Option<Bytes>,
+) -> Vec<TxnWaiter> {
+    let describe = |waiter: Waiter| {
+        Some(TxnWaiter {
+            key: blocked(&waiter)?,
+            kind: waiter.kind.name().to_owned(),
+            node_id: node_ctx.node.0,
+            waited: Some(duration(waiter.waited)),
+        })
+    };
+    node_ctx.waits.waiters(shard).into_iter().filter_map(describe).collect()
 }
