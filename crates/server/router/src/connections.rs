@@ -13,6 +13,7 @@ use quorate_proto::pipeline::PipelineSender;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::NodeId;
 use quorate_tls::Dialer;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
@@ -33,6 +34,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a peer's pools do not grow after a connection could not be opened.
 const GROWTH_PAUSE: Duration = Duration::from_secs(5);
+/// The most transactions and steps in this node's Pipelines. It is half of one stream's credit, so
+/// that those that wait for keys block no others.
+const PIPELINED_STEPS_MAX: usize = 1_024;
 /// The flow-control window of a scan stream.
 const SCAN_WINDOW_BYTES: u32 = 64 << 10;
 /// Exceeds the windows of all scan streams of a connection, so that an unread one blocks no other.
@@ -53,13 +57,13 @@ impl Pool {
     pub(crate) const ALL: [Self; 3] = [Self::Short, Self::Long, Self::Scans];
 }
 
-/// The operations that share a Pipeline. Those that may wait for a transaction must not use up the
-/// credit of those that end it.
+/// The operations that share a Pipeline. A Commit may wait until its deadline, even if its client
+/// has gone, so it must not use up the credit of the steps that it waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PipelineKind {
-    /// Plain writes and Resolves.
     Writes,
-    Prepares,
+    /// Prepares and Resolves.
+    Steps,
     Commits,
 }
 
@@ -106,6 +110,7 @@ pub struct Connections {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     /// The streams at which a connection is busy.
     busy_at: usize,
+    pub(crate) pipelined_steps: Semaphore,
     credentials: AddCredentials,
     dialer: Dialer,
 }
@@ -114,7 +119,13 @@ impl Connections {
     /// Creates empty pools. `calls_max` is `--max-calls-per-connection`.
     #[must_use]
     pub fn new(credentials: AddCredentials, dialer: Dialer, calls_max: u32) -> Self {
-        Self { peers: Mutex::default(), busy_at: calls_max as usize, credentials, dialer }
+        Self {
+            peers: Mutex::default(),
+            busy_at: calls_max as usize,
+            pipelined_steps: Semaphore::new(PIPELINED_STEPS_MAX),
+            credentials,
+            dialer,
+        }
     }
 
     /// Returns a connection and a request with this node's credentials, for a question about the

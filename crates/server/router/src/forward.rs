@@ -236,11 +236,11 @@ async fn send_unordered<R: Forward>(
     if hop.cluster_version >= STEPS_LEVEL
         && hop.relay_to_leader_of.is_none()
         && let Some(call) = message.to_step()
+        && let Ok(_permit) = connections.pipelined_steps.try_acquire()
     {
         let kind = match call {
             step_request::Call::Commit(_) => PipelineKind::Commits,
-            step_request::Call::Prepare(_) => PipelineKind::Prepares,
-            step_request::Call::Resolve(_) => PipelineKind::Writes,
+            step_request::Call::Prepare(_) | step_request::Call::Resolve(_) => PipelineKind::Steps,
         };
         let step = Operation::Step(StepRequest { call: Some(call) }.encode_to_vec().into());
         match send_pipelined(connections, context, hop, message, kind, step).await? {

@@ -31,6 +31,7 @@ use quorate_proto::v1::{
     self, Failure, PipelineAnswer, PipelineCredit, PipelineOperation, PipelineRequest,
     PipelineResponse, Reason,
 };
+use quorate_raft::SMALL_BYTES;
 use quorate_router::context::RequestContext;
 use quorate_router::lifecycle::DrainGuard;
 use quorate_router::metrics::ShedReason;
@@ -474,7 +475,10 @@ impl PipelinedOperation {
             && let Some(budget) = self.middleware.response_budget()
         {
             share = budget.try_take(self.user, length as u64);
-            if share.is_none() {
+            // A Prepare has taken its intents by now, so a small response is worth keeping.
+            let is_kept =
+                matches!(answer.result, Some(Answer::Step(_))) && length as u64 <= SMALL_BYTES;
+            if share.is_none() && !is_kept {
                 self.middleware.metrics.shed.record(ShedReason::Bodies);
                 answer.result = answer.result.map(without_values);
                 length = answer.encoded_len();
