@@ -163,13 +163,15 @@ async fn after_a_kill_it_says_what_is_durable() {
     }
 }
 
-/// Each command among the entries is one that was written, in order, and each of these is there.
+/// Each write among the entries is one that was written, in order, and each of these is there.
 fn entries_match(entries: &[Value], written: &[Written], has_answers: bool) {
     let indexes: Vec<u64> = entries.iter().map(|entry| entry["index"].as_u64().unwrap()).collect();
     let expected: Vec<u64> = (1..=indexes.len() as u64).collect();
     assert_eq!(indexes, expected, "every index once");
     assert_eq!((&entries[0]["kind"], &entries[0]["operation"]), (&json!("empty"), &Value::Null));
-    let commands: Vec<&Value> = entries.iter().filter(|entry| entry["kind"] == "command").collect();
+    // Until a new leader has looked for deadlines, it logs a Tick for the key of a write.
+    let is_written = |entry: &&Value| entry["kind"] == "command" && entry["operation"] != "tick";
+    let commands: Vec<&Value> = entries.iter().filter(is_written).collect();
     assert_eq!(commands.len(), written.len(), "{commands:?}");
     for (entry, write) in commands.iter().zip(written) {
         assert_eq!(entry["shard"], SHARD, "{entry}");
