@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
+use quorate_admission::Budget;
 use quorate_proto::pipeline::PipelineSender;
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::NodeId;
 use quorate_tls::Dialer;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::metadata::MetadataMap;
@@ -36,7 +36,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const GROWTH_PAUSE: Duration = Duration::from_secs(5);
 /// The most transactions and steps in this node's Pipelines. It is half of one stream's credit, so
 /// that those that wait for keys block no others.
-const PIPELINED_STEPS_MAX: usize = 1_024;
+const PIPELINED_STEPS_MAX: u64 = 1_024;
 /// The flow-control window of a scan stream.
 const SCAN_WINDOW_BYTES: u32 = 64 << 10;
 /// Exceeds the windows of all scan streams of a connection, so that an unread one blocks no other.
@@ -110,7 +110,7 @@ pub struct Connections {
     peers: Mutex<BTreeMap<NodeId, Peer>>,
     /// The streams at which a connection is busy.
     busy_at: usize,
-    pub(crate) pipelined_steps: Semaphore,
+    pub(crate) pipelined_steps: Budget,
     credentials: AddCredentials,
     dialer: Dialer,
 }
@@ -122,7 +122,7 @@ impl Connections {
         Self {
             peers: Mutex::default(),
             busy_at: calls_max as usize,
-            pipelined_steps: Semaphore::new(PIPELINED_STEPS_MAX),
+            pipelined_steps: Budget::new(PIPELINED_STEPS_MAX),
             credentials,
             dialer,
         }

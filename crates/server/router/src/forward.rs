@@ -236,7 +236,7 @@ async fn send_unordered<R: Forward>(
     if hop.cluster_version >= STEPS_LEVEL
         && hop.relay_to_leader_of.is_none()
         && let Some(call) = message.to_step()
-        && let Ok(_permit) = connections.pipelined_steps.try_acquire()
+        && let Some(_permit) = connections.pipelined_steps.try_take(None, 1)
     {
         let kind = match call {
             step_request::Call::Commit(_) => PipelineKind::Commits,
