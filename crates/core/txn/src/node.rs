@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_proto::raft::v1::Resolution;
+use quorate_proto::raft::v1::{Prepare, Resolution};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_raft::GroupId;
 use quorate_state_machine::{CommandResponse, LogTime, Rejection};
 use quorate_util::backoff::Backoff;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::batch::Batches;
 use crate::environment::{Applied, Environment, Replica};
-use crate::proposer::Step;
 use crate::wait_queue::WaitQueues;
 
 /// The time limit of an RPC, and of any proposal but Decide.
@@ -34,7 +33,15 @@ const RANGE_PREPARES_MAX: usize = 128;
 const RECENT_ABORTS_MAX: usize = 4_096;
 
 /// A shard and the id of an attempt.
-pub(crate) type ShardAttempt = (GroupId, Bytes);
+type ShardAttempt = (GroupId, Bytes);
+
+/// A step that waits for its entry.
+pub(crate) enum Step {
+    /// A resolution, and its claim in [`Node::releasing`] unless it is a repetition.
+    Resolve(Resolution, Option<Claim<ShardAttempt>>),
+    /// A Prepare, the time above which it is stamped, and where its result goes.
+    Prepare(Prepare, LogTime, oneshot::Sender<Result<Applied, Failure>>),
+}
 
 pub(crate) struct Node {
     pub env: Arc<dyn Environment>,

@@ -18,20 +18,10 @@ use tokio::time::timeout;
 
 use crate::batch::{Added, Batch};
 use crate::environment::{Applied, Replica};
-use crate::node::{Claim, Node, ShardAttempt, accepted, shard_failure, timed};
+use crate::node::{Node, Step, accepted, shard_failure, timed};
 
 /// How long a Resolve is held back at most.
 const LINGER: Duration = Duration::from_millis(1);
-
-type Reply = oneshot::Sender<Result<Applied, Failure>>;
-
-/// A step that waits for its entry.
-pub(crate) enum Step {
-    /// A resolution, and its claim in [`Node::releasing`] unless it is a repetition.
-    Resolve(Resolution, Option<Claim<ShardAttempt>>),
-    /// A Prepare, and the time above which it is stamped.
-    Prepare(Prepare, LogTime, Reply),
-}
 
 /// Proposes a Prepare behind the resolutions that the shard is holding back. A failure may mean
 /// that it is still applied.

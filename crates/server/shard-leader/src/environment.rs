@@ -1,11 +1,8 @@
 //! The node as the commit protocol sees it.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
-use prost::Message;
-use quorate_admission::WriteRoom;
 use quorate_bugs::{CrashPoint, crash_point};
 use quorate_proto::raft::v1::prepare_shard_response::Result as Vote;
 use quorate_proto::raft::v1::{
@@ -24,11 +21,7 @@ use tokio::time::Instant;
 
 use crate::metrics::DataMetrics;
 use crate::peers;
-use crate::replica::LocalReplica;
-
-/// How long a Prepare waits for memory. Its transaction holds keys in other shards meanwhile, so it
-/// soon gives them up, and the coordinator tries again until its deadline.
-const ROOM_WAIT: Duration = Duration::from_secs(1);
+use crate::replica::{LocalReplica, wait_for_room};
 
 /// The commit protocol of a running node. It must not be used before the node has a map.
 pub(crate) struct DataContext {
@@ -68,17 +61,6 @@ impl DataContext {
             },
         }
     }
-}
-
-/// This is the participant's last chance to refuse. Quotas cover a whole keyspace, so the store has
-/// checked them at the anchor.
-pub(crate) async fn wait_for_room<'a>(
-    node_ctx: &'a NodeContext,
-    request: &PrepareShardRequest,
-) -> Result<WriteRoom<'a>, Failure> {
-    let (shard, bytes) = (GroupId(request.shard), request.encoded_len() as u64);
-    node_ctx.check_disks(shard, !request.stores_values)?;
-    node_ctx.wait_for_room(shard, bytes, Instant::now() + ROOM_WAIT).await
 }
 
 struct NodeEnvironment {

@@ -7,7 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use quorate_admission::Budget;
+use prost::Message;
+use quorate_admission::{Budget, WriteRoom};
 use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::command::Action;
 use quorate_proto::raft::v1::{Command, LockSet, PrepareShardRequest, ProgramRefusal};
@@ -25,11 +26,14 @@ use quorate_state_machine::{
 };
 use quorate_storage::{RowKey, RowKind};
 use quorate_txn::{Applied, Replica};
-
-use crate::environment::wait_for_room;
+use tokio::time::Instant;
 
 /// The number of keys up to which a Prepare reads cached rows without changing threads.
 const INLINE_KEYS_MAX: usize = 64;
+
+/// How long a Prepare waits for memory. Its transaction holds keys in other shards meanwhile, so it
+/// soon gives them up, and the coordinator tries again until its deadline.
+const ROOM_WAIT: Duration = Duration::from_secs(1);
 
 /// How often a command that a test holds back checks for its release.
 pub(crate) const HOLD_INTERVAL: Duration = Duration::from_millis(5);
@@ -150,6 +154,17 @@ impl Replica for LocalReplica {
             read_shard(&self.node_ctx, &self.shard, threads, read).await
         })
     }
+}
+
+/// This is the participant's last chance to refuse. Quotas cover a whole keyspace, so the store has
+/// checked them at the anchor.
+pub(crate) async fn wait_for_room<'a>(
+    node_ctx: &'a NodeContext,
+    request: &PrepareShardRequest,
+) -> Result<WriteRoom<'a>, Failure> {
+    let (shard, bytes) = (GroupId(request.shard), request.encoded_len() as u64);
+    node_ctx.check_disks(shard, !request.stores_values)?;
+    node_ctx.wait_for_room(shard, bytes, Instant::now() + ROOM_WAIT).await
 }
 
 fn is_held(command: &Command) -> bool {

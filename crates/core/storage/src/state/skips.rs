@@ -11,7 +11,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::view::View;
 use crate::database::Database;
 
 /// Fewer skips cost less than a page of a scan, and are not counted.
@@ -25,7 +24,7 @@ const REWRITE_COST: u64 = 1 << 14;
 /// The bytes that a rewrite copies in the time of one skip.
 const BYTES_PER_SKIP: u64 = 16;
 /// The fewest deleted keys that justify a checkpoint before any reader has skipped them.
-const DELETED_KEYS_MIN: u64 = 4_096;
+pub(super) const DELETED_KEYS_MIN: u64 = 4_096;
 
 /// The skips that a layer or a partition has caused. Clones share the count.
 #[derive(Clone, Debug, Default)]
@@ -50,25 +49,7 @@ pub(super) fn rewrite_cost(live_bytes: u64) -> u64 {
     REWRITE_COST + live_bytes / BYTES_PER_SKIP
 }
 
-impl View {
-    /// See [`ShardReader::is_slowed_by_deletions`](super::ShardReader::is_slowed_by_deletions).
-    pub(super) fn is_slowed_by_deletions(&self) -> bool {
-        self.stored.unreadable.is_none() && (self.has_lost_many_keys() || self.has_costly_skips())
-    }
-
-    /// Returns whether the delta deletes a third of the checkpoint's keys. Their removal then costs
-    /// less than their deletion did, so the first readers need not wait for it.
-    fn has_lost_many_keys(&self) -> bool {
-        let stored = self.header.applied_state.counts.keys;
-        let lost = stored.saturating_sub(self.active.read().applied_state().counts.keys);
-        lost >= DELETED_KEYS_MIN.max(stored / 3)
-    }
-
-    fn has_costly_skips(&self) -> bool {
-        let in_layers: u64 = self.layers().map(|layer| layer.skips.get()).sum();
-        let in_tables = self.stored.tables.removable_skips(self.stored.tree());
-        let rows: u64 = self.layers().map(|layer| layer.read().len() as u64).sum();
-        // A stored row that a layer deletes is counted in both.
-        in_layers.max(in_tables) >= CHECKPOINT_COST + ROW_COST * rows
-    }
+/// Returns the cost of a checkpoint that writes `rows`.
+pub(super) fn checkpoint_cost(rows: u64) -> u64 {
+    CHECKPOINT_COST + ROW_COST * rows
 }

@@ -34,6 +34,7 @@ use super::garbage::Garbage;
 use super::header::{AppliedState, ShardHeader};
 use super::intent::CheckpointIntent;
 use super::pins::{PinKind, Pins};
+use super::skips;
 use super::stored::StoredRows;
 use super::tables::patch::Patch;
 use crate::database::{Database, Tree};
@@ -82,6 +83,27 @@ impl View {
 
     pub(crate) fn same_checkpoint(&self, other: &View) -> bool {
         Arc::ptr_eq(&self.header, &other.header)
+    }
+
+    /// See [`ShardReader::is_slowed_by_deletions`](super::ShardReader::is_slowed_by_deletions).
+    pub(super) fn is_slowed_by_deletions(&self) -> bool {
+        self.stored.unreadable.is_none() && (self.has_lost_many_keys() || self.has_costly_skips())
+    }
+
+    /// Returns whether the delta deletes a third of the checkpoint's keys. Their removal then costs
+    /// less than their deletion did, so the first readers need not wait for it.
+    fn has_lost_many_keys(&self) -> bool {
+        let stored = self.header.applied_state.counts.keys;
+        let lost = stored.saturating_sub(self.active.read().applied_state().counts.keys);
+        lost >= skips::DELETED_KEYS_MIN.max(stored / 3)
+    }
+
+    fn has_costly_skips(&self) -> bool {
+        let in_layers: u64 = self.layers().map(|layer| layer.skips.get()).sum();
+        let in_tables = self.stored.tables.removable_skips(self.stored.tree());
+        let rows: u64 = self.layers().map(|layer| layer.read().len() as u64).sum();
+        // A stored row that a layer deletes is counted in both.
+        in_layers.max(in_tables) >= skips::checkpoint_cost(rows)
     }
 }
 
