@@ -194,7 +194,7 @@ pub(super) enum Command {
     /// API, both stores get the same Compact requests; the native keyspace has no history. Bytes
     /// written are a node's write_bytes in /proc/PID/io, per byte of the keys and values put.
     /// Linux counts a whole folio for each small write to the preallocated log, so below about
-    /// 4 KiB that can be many times what reaches the disk.
+    /// 4 KiB that can be many times what reaches the disk. A run takes about 15 minutes.
     Values(ValuesArgs),
     /// Compare transactions across shards with puts, on one Quorate cluster
     ///
@@ -252,7 +252,7 @@ pub(super) enum Command {
     /// uses the native client for both, and keeps no history, so etcd is then compacted and
     /// defragmented. Then 64 bare clients read 10,000 of the keys, and all of them. Finally all
     /// nodes are killed with SIGKILL, and timed until they serve reads again. Memory is the highest
-    /// peak of a node, and disk the mean.
+    /// peak of a node, and disk the mean. A run with the default sizes takes about an hour.
     Size(SizeArgs),
     /// Measure how throughput grows with the number of nodes, beside etcd; needs root
     ///
@@ -262,7 +262,8 @@ pub(super) enum Command {
     /// with `kvnode start --join` and no other command, under nine gets for each put. That load
     /// continues until the map has had no change, move or split for --stable-for. If it still
     /// changes after five minutes, the size is measured anyway. Linearizable gets and then puts
-    /// follow, from clients that grow with the nodes. A round takes about ten minutes.
+    /// follow, from clients that grow with the nodes. A round takes about ten minutes. Its trials
+    /// are too short to include storage checkpoints.
     ///
     /// The table shows the number of shards, the time from the start of the new nodes to the last
     /// change of the map, and the requests of the busiest node relative to the mean. Quorate uses
@@ -279,11 +280,13 @@ pub(super) enum Command {
     /// Measure failed requests and p99 under a cut link or a slow disk, beside etcd; needs root
     ///
     /// Each fault has a new cluster for each of Quorate's APIs and for etcd. Every node has a
-    /// network namespace and, for the disk faults, a FUSE file system. Stubs send puts of 1 KiB and
-    /// linearizable gets at a fixed rate to each node in turn, with a deadline of 2 s and no
-    /// retries. Failures count from 10 s after the fault begins. Latencies count from 3 s, and
-    /// include the requests that fail. Exits with 3 if Quorate fails a request that counts, except
-    /// under packet loss.
+    /// network namespace and, for the disk faults, a FUSE file system. Stubs send puts of 2 KiB and
+    /// as many linearizable gets at a fixed rate to each node in turn, with a deadline of 2 s and
+    /// no retries. Failures count from 10 s after the fault begins. Latencies count from 5 s, and
+    /// include the requests that fail. With several shards, every node leads some of them.
+    ///
+    /// Exits with 3 if Quorate fails a request that counts. A run needs nft, tc, cgroups and FUSE,
+    /// and takes about 17 minutes.
     Gray(GrayArgs),
     /// Measure throughput by offered load, for contended keys and large values
     ///
@@ -298,12 +301,14 @@ pub(super) enum Command {
     /// it. Twice the capacity is offered three times, and the median round counts. After an
     /// overload, the load falls to 0.5. It has recovered at the first of three seconds without
     /// failures whose median latency is within the earlier p99 at that load, or three times the
-    /// earlier median.
+    /// earlier median. A failed request counts as refused if the node says that it was not applied,
+    /// and otherwise has an unknown outcome. A run takes about 11 minutes.
     ///
     /// Exits with 3 if a closed loop has an error, or if a gate is missed at twice the capacity:
-    /// 0.9 of the load is sent, it keeps 0.8 of its peak, and it recovers within 10 s. For
-    /// transfers and the lock, at most 1% of the outcomes are unknown, and no other request fails.
-    /// The median refusal of a transfer takes at most half of the deadline.
+    /// 0.9 of the load is sent, it keeps 0.8 of its peak, it recovers within 10 s, and no put of
+    /// another key or strict cut fails. For transfers and the lock, at most 1% of the outcomes are
+    /// unknown. The median refusal of a transfer takes at most half of the deadline. The peak
+    /// varies, so a single round can miss the gate on throughput.
     Overload(OverloadArgs),
     /// Run a no-op server until standard input is closed
     #[command(hide = true)]

@@ -62,7 +62,7 @@ pub(crate) enum GrayFault {
     Narrow,
     /// The leader gets 2% of a CPU
     Cpu,
-    /// The leader is paused for 3 s in every 11; failures count from the third pause
+    /// The leader is paused for 3 s in every 11; failures and latencies count from the third pause
     Freeze,
 }
 
