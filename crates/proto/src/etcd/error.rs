@@ -44,7 +44,8 @@ pub enum EtcdError {
     KeyTooLong,
     /// A transaction is nested too deeply.
     TooDeep,
-    /// A write visits more rows than one log entry may.
+    /// A write visits more rows than one log entry may. Only its failure has a `limit`, by which
+    /// another node recognizes it.
     TooManyRows,
     /// The node has no memory for the response.
     ResponseTooLarge,
@@ -119,6 +120,7 @@ impl EtcdError {
         Failure {
             code: code as i32,
             field: Self::FIELD.into(),
+            limit: if self == Self::TooManyRows { TXN_ROWS_MAX as u64 } else { 0 },
             config_key: if self == Self::ResponseTooLarge { "memory" } else { "" }.into(),
             ..Failure::of(reason, format!("etcdserver: {text}"))
         }

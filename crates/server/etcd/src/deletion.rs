@@ -140,10 +140,8 @@ async fn delete(
     }
 }
 
-/// Returns whether a DeleteRange failed with [`EtcdError::TooManyRows`], whose text may differ
-/// between releases. That of its only other limit is etcd's.
+/// Returns whether the failure is [`EtcdError::TooManyRows`]. The leader may run a release with
+/// another text or limit.
 fn has_too_many_rows(failure: &Failure) -> bool {
-    failure.reason() == Reason::TooLarge
-        && failure.field == EtcdError::FIELD
-        && failure.message != EtcdError::RequestTooLarge.failure().message
+    failure.reason() == Reason::TooLarge && failure.field == EtcdError::FIELD && failure.limit != 0
 }
