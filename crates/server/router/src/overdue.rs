@@ -11,7 +11,7 @@ use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::{Command, LockSet, RangeLock};
 use quorate_proto::v1::{Failure, Reason};
 use quorate_proto::version::OVERDUE_LEVEL;
-use quorate_state_machine::overdue::{among_keys, in_ranges, ticks};
+use quorate_state_machine::overdue::{among_keys, in_ranges, named_by, ticks};
 use quorate_state_machine::{CommandResponse, LogTime, Watermark};
 use quorate_storage::{Lookup, RowKey, RowKind};
 use tokio::time::{timeout, timeout_at};
@@ -78,6 +78,22 @@ pub fn find<'a>(
         expire_and_wait(node_ctx, context, shard, &free).await?;
         Ok(keys)
     })
+}
+
+/// Like [`find`], for the keys and ranges that a command names, if [`is_possible`] holds.
+///
+/// # Errors
+/// Those of [`find`].
+pub async fn find_for(
+    node_ctx: &NodeContext,
+    context: &RequestContext,
+    shard: &ReplicaHandle,
+    command: &Command,
+) -> Result<Vec<Bytes>, Failure> {
+    match is_possible(node_ctx, shard).then(|| named_by(command)).flatten() {
+        Some(named) => find(node_ctx, context, shard, &named).await,
+        None => Ok(Vec::new()),
+    }
 }
 
 /// Queues the expiry of those of `keys` that are due, ahead of whatever is proposed next. Waiting

@@ -12,7 +12,6 @@ use quorate_router::overdue;
 use quorate_router::proposal::LocalProposal;
 use quorate_router::write::{propose_behind, rejected};
 use quorate_state_machine::etcd::{Deferred, key_values};
-use quorate_state_machine::overdue::named_by;
 use quorate_state_machine::{CommandResponse, EtcdResponse, command};
 use tokio::time::Instant;
 
@@ -43,11 +42,7 @@ impl Leader<'_> {
         command::upgrade_to(&mut command, node_ctx.map()?.cluster_version());
         let payload = command::encode(&mut command, shard.group.0, shard.epoch);
         // Only the native API gives a key a deadline.
-        let due = match overdue::is_possible(node_ctx, shard).then(|| named_by(&command)).flatten()
-        {
-            Some(named) => overdue::find(node_ctx, context, shard, &named).await?,
-            None => Vec::new(),
-        };
+        let due = overdue::find_for(node_ctx, context, shard, &command).await?;
         match propose_behind(node_ctx, context, shard, LocalProposal::new(payload), &due).await? {
             Some((receipt, CommandResponse::Etcd(EtcdResponse(result)))) => {
                 let mut txn = *result?;

@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_multiraft::ReplicaHandle;
 use quorate_proto::raft::v1::LockSet;
 use quorate_proto::v1::{Failure, KeyspaceSettings, Reason};
 use quorate_state_machine::command::needs_clock;
-use quorate_state_machine::overdue::named_by;
 use quorate_state_machine::{CommandResponse, Conflict, LogTime, Rejection};
 use quorate_txn::{WaitKind, WaitTicket, key_locks};
 use tokio::time::Instant;
@@ -97,7 +95,7 @@ impl<'a> WaitingWrite<'a> {
             if !self.wait_until_free(command).await? {
                 return Ok(None);
             }
-            let overdue = self.find_overdue(command).await?;
+            let overdue = overdue::find_for(node_ctx, context, shard, &command.command).await?;
             // Read after the wait, which must not shorten the TTL.
             if needs_clock(&command.command) {
                 command.command.clock_ms = time::ttl_clock(node_ctx, context, shard).await?;
@@ -111,14 +109,6 @@ impl<'a> WaitingWrite<'a> {
                 }
                 proposed => return Ok(proposed),
             }
-        }
-    }
-
-    async fn find_overdue(&self, write: &ValidatedWrite) -> Result<Vec<Bytes>, Failure> {
-        let Self { node_ctx, context, shard, .. } = *self;
-        match overdue::is_possible(node_ctx, shard).then(|| named_by(&write.command)).flatten() {
-            Some(named) => overdue::find(node_ctx, context, shard, &named).await,
-            None => Ok(Vec::new()),
         }
     }
 
