@@ -39,7 +39,7 @@ pub(crate) async fn delete_range(
     mut rest: DeleteRangeRequest,
     timeout: Option<Duration>,
 ) -> Result<DeleteRangeResponse, Failure> {
-    match delete(&call.long_step(timeout), rest.clone()).await {
+    match delete(&call.with_renewed_deadline(timeout), rest.clone()).await {
         Err(failure) if has_too_many_rows(&failure) => {}
         result => return result,
     }
@@ -47,7 +47,7 @@ pub(crate) async fn delete_range(
     let _parked = call.context.park();
     let (mut deleted, mut keys_max, mut repeats) = (0, PART_KEYS_MAX, 0);
     let failure = loop {
-        match delete_part(&call.long_step(timeout), &rest, keys_max).await {
+        match delete_part(&call.with_renewed_deadline(timeout), &rest, keys_max).await {
             Ok((part, Some(next))) => {
                 (deleted, rest.key, repeats) = (deleted + part.deleted, next, 0);
             }

@@ -224,7 +224,7 @@ pub(crate) struct Call<'k> {
 impl Call<'_> {
     /// Starts a step of a request whose work grows with its range. The step may take the longest
     /// timeout, and the request ends only with the `timeout` that its client gave, if any.
-    pub fn long_step(&self, timeout: Option<Duration>) -> Self {
+    pub fn with_renewed_deadline(&self, timeout: Option<Duration>) -> Self {
         let started = Instant::now();
         // The request's own deadline is capped, and leaves a margin for the response.
         let beyond_cap = timeout.map(|it| it.saturating_sub(TIMEOUT_MAX));

@@ -215,7 +215,8 @@ pub(crate) async fn range_stream(
     // As in etcd, the errors of Range come first.
     as_txn.check()?;
     request.check_options()?;
-    let Results { txn, transfer, .. } = Box::pin(run(call.long_step(timeout), as_txn)).await?;
+    let Results { txn, transfer, .. } =
+        Box::pin(run(call.with_renewed_deadline(timeout), as_txn)).await?;
     let range = only_range(txn).ok_or_else(mismatch)?;
     let Some(transfer) = transfer else {
         return Ok(Reply::Whole(RangeStreamResponse { range_response: Some(range) }));

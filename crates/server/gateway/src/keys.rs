@@ -87,11 +87,13 @@ impl KeyRequest<'_> {
         let expect = self.conditions.of_write();
         let is_list = matches!(expect, Some(Expect::RevisionIn(_) | Expect::RevisionNotIn(_)));
         // The idempotency key may have been used for this write before the cluster was upgraded.
-        let needs_guesses = |error: &HttpError| {
+        let is_revision_list_refused = |error: &HttpError| {
             is_list && matches!(error.failure.reason(), Reason::NotOffered | Reason::SequenceReused)
         };
         let written = match self.attempt(write.clone(), expect, keyed.clone()).await {
-            Err(error) if needs_guesses(&error) => self.guess(&write, keyed.as_ref()).await?,
+            Err(error) if is_revision_list_refused(&error) => {
+                self.guess(&write, keyed.as_ref()).await?
+            }
             written => written?,
         };
         let PutResponse { applied, found, revision, replayed, receipt, token, .. } = written;
