@@ -78,10 +78,30 @@ fn route(
     // Sending to a disconnected node would only make the outcome unknown.
     nodes.retain(|node| is_idempotent || (node_ctx.is_connected)(*node));
     let relays = voters(replicas).any(|voter| is_cut(node_ctx, NodeId(voter.node_id)));
-    // Each wrong guess moves a node to the end, so the search reaches even a suspect leader.
+    let is_healthy = |node| !is_suspect(node_ctx, node) && !node_ctx.members.is_slow(node);
+    // A failure names the leader only of a shard.
+    if shard != GroupId::META {
+        spare_unhealthy(&mut nodes, replicas, node_ctx.observations.leader(shard), is_healthy);
+    }
+    // Each wrong guess moves a node to the end, so the search reaches all that remain.
     let missed = |node: &NodeId| node_ctx.observations.setback(shard, *node, Setback::NotLeader);
     let node = nodes.into_iter().min_by_key(missed);
     node.map_or(LeaderRoute::Unknown, |node| LeaderRoute::Guess { node, relays })
+}
+
+/// Removes the unhealthy nodes from a search for the leader, except the one that was `named` last.
+/// A call to one can use up its deadline, and a healthy majority knows any leader that works.
+fn spare_unhealthy(
+    nodes: &mut Vec<NodeId>,
+    replicas: &[MapReplica],
+    named: Option<NodeId>,
+    is_healthy: impl Fn(NodeId) -> bool,
+) {
+    let all = || voters(replicas).map(|voter| NodeId(voter.node_id));
+    let healthy = all().filter(|node| nodes.contains(node) && is_healthy(*node)).count();
+    if 2 * healthy > all().count() {
+        nodes.retain(|node| Some(*node) == named || is_healthy(*node));
+    }
 }
 
 fn replicas_of(map: &Map, shard: GroupId) -> Option<&[MapReplica]> {
@@ -152,4 +172,23 @@ pub(super) fn by_distance(
 /// Whether two nodes share their region, and their zone. Greater is closer.
 fn closeness(own: &MapNode, other: &MapNode) -> [bool; 2] {
     ["region", "zone"].map(|label| own.labels.get(label) == other.labels.get(label))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_search_asks_an_unhealthy_node_only_if_it_is_named_or_needed() {
+        let replicas = [1, 2, 3].map(|node_id| MapReplica { node_id, ..MapReplica::default() });
+        let asked = |named, unhealthy: &[u64]| {
+            let mut nodes = [1, 2, 3].map(NodeId).to_vec();
+            let is_healthy = |NodeId(node)| !unhealthy.contains(&node);
+            spare_unhealthy(&mut nodes, &replicas, Some(NodeId(named)), is_healthy);
+            Vec::from_iter(nodes.into_iter().map(|node| node.0))
+        };
+        assert_eq!(asked(1, &[3]), [1, 2]);
+        assert_eq!(asked(3, &[3]), [1, 2, 3]);
+        assert_eq!(asked(1, &[2, 3]), [1, 2, 3]);
+    }
 }
