@@ -1,10 +1,10 @@
-//! Checks that the random scenario notices the seeded bugs of the protocol and the state machine.
+//! Checks that the scenarios notice the seeded bugs of the protocol and the state machine.
 //! They are patches, so run the test through `tests/bugs/hunt.sh`.
 
 use quorate_bugs::{Bugs, select};
 
-use crate::chaos;
 use crate::oracle::Property;
+use crate::{chaos, scenarios};
 
 /// Searches for a seed that violates `property` with the bug, and nothing without it.
 fn assert_detected(bug: &str, property: Property) {
@@ -35,9 +35,13 @@ fn seeded_bugs_are_caught() {
     assert_detected("read-ignores-intent", Property::Serializable);
     assert_detected("ignores-range-intents", Property::Serializable);
     assert_detected("decides-duplicate", Property::ExactlyOnce);
-    assert_detected("combined-ignores-intents", Property::Serializable);
     assert_detected("combined-in-any-term", Property::Atomic);
     assert_detected("combined-repeats", Property::ExactlyOnce);
     assert_detected("combined-precedes-prepares", Property::Atomic);
     assert_detected("shared-entry-skips-commit-time", Property::TimeOrder);
+
+    select(Bugs::named("combined-ignores-intents").expect("the source is patched"));
+    let report = scenarios::reserve_a_locked_key();
+    select(Bugs::default());
+    assert!(report.violations.0.contains_key(&Property::Serializable), "{report:#?}");
 }

@@ -109,6 +109,29 @@ fn a_key_that_becomes_overdue_under_an_intent_expires_before_the_next_one() {
     });
 }
 
+/// A new leader that has not applied an intent reserves its key. Random faults seldom get this far.
+pub fn reserve_a_locked_key() -> Report {
+    simulate(0, range_shards(), async |world| {
+        world.state().shard(1).replicas[2].lags_until = Instant::now() + ms(400);
+        stall(world, 2, 300);
+        let second = async {
+            assert!(eventually(world, 100, |state| is_locked(state, 1)).await);
+            world.state().shard(1).elect(2, 0, START_MS);
+            let has_stepped_down =
+                |state: &State| state.shards[&1].replicas[0].leader_term.is_none();
+            assert!(eventually(world, 100, has_stepped_down).await);
+            Client::new(world).commit(transfer(0, 6)).await.unwrap();
+        };
+        join(Client::new(world).commit(transfer(3, 0)), Box::pin(second)).await.0.unwrap();
+    })
+}
+
+#[test]
+fn a_reservation_does_not_pass_an_intent_that_the_leader_has_not_applied() {
+    let report = reserve_a_locked_key();
+    assert!(report.violations.0.is_empty() && report.tally["conflict"] >= 1, "{report:#?}");
+}
+
 #[test]
 fn large_rows_of_other_shards_are_not_logged() {
     let report = run(async |world| {
