@@ -189,7 +189,10 @@ impl Cluster {
         let left = Vec::from_iter(left.filter_map(|(_, node)| node.replicas.get(&0)));
         let works = |id| left.iter().any(|it| it.id() == id && it.state.map.is_some());
         let moving = self.map.move_of(0).map(|it| [it.add_replica_id, it.remove_replica_id]);
-        moving.unwrap_or_default().into_iter().all(|without| {
+        // A voter on a leaving node can be removed before the leader has noticed the fault.
+        let is_leaving = |node| self.map.node(node).is_some_and(|it| !it.is_member());
+        let due = self.map.meta_replicas.iter().filter(|it| is_leaving(it.node_id));
+        moving.unwrap_or_default().into_iter().chain(due.map(|it| it.replica_id)).all(|without| {
             let ids = self.map.meta_replicas.iter().map(|it| it.replica_id);
             ids.filter(|id| *id != without).map(|id| if works(id) { 1 } else { -1 }).sum::<i32>()
                 > 0
