@@ -120,9 +120,12 @@ pub fn reserve_a_locked_key() -> Report {
             let has_stepped_down =
                 |state: &State| state.shards[&1].replicas[0].leader_term.is_none();
             assert!(eventually(world, 100, has_stepped_down).await);
-            Client::new(world).commit(transfer(0, 6)).await.unwrap();
+            Client::new(world).commit(transfer(0, 6)).await.expect("it commits");
         };
-        join(Client::new(world).commit(transfer(3, 0)), Box::pin(second)).await.0.unwrap();
+        join(Client::new(world).commit(transfer(3, 0)), Box::pin(second))
+            .await
+            .0
+            .expect("it commits");
     })
 }
 
