@@ -133,9 +133,7 @@ pub async fn send_snapshots(
             let sent = tokio::select! {
                 sent = send_snapshot(&sender, group, from, &request) => sent,
                 // A receiver that has many senders may take seconds to ask for the next chunk.
-                never = sender.load_monitor.keep_sampling(sender.node_ctx.engine.shards()) => {
-                    match never {}
-                }
+                never = sender.load_monitor.keep_sampling(sender.node_ctx.engine.shards()) => never,
             };
             sender.to_voters.fetch_sub(voters, Ordering::Relaxed);
             match &sent {
