@@ -67,14 +67,13 @@ class Rustdoc:
     """Runs rustdoc directly: under Cargo, RUSTC_BOOTSTRAP would rebuild the dependencies."""
 
     def __init__(self) -> None:
-        metadata = self.cargo("metadata", "--format-version=1", "--filter-platform=host-tuple")[0]
+        options = ("--locked", "--format-version=1", "--filter-platform=host-tuple")
+        metadata = self.cargo("metadata", *options)[0]
         self.packages = {p["name"].replace("-", "_"): p for p in metadata["packages"]}
         self.dependencies = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
         self.libraries: dict[str, Path] = {}
         self.out_dirs: dict[str, str] = {}
-        # Other arguments than those of `cargo lint` would discard its results.
-        lint = ("--config=profile.dev.incremental=true", "--workspace", "--all-targets")
-        for message in self.cargo("clippy", "--message-format=json", *lint):
+        for message in self.cargo("lint", "--message-format=json"):
             if message["reason"] == "build-script-executed":
                 self.out_dirs[message["package_id"]] = message["out_dir"]
             elif message["reason"] == "compiler-artifact" and not message["profile"]["test"]:
@@ -83,8 +82,8 @@ class Rustdoc:
                     self.libraries[message["package_id"]] = file
 
     @staticmethod
-    def cargo(command: str, *args: str) -> list[Json]:
-        output = subprocess.check_output(["cargo", command, "--locked", *args], cwd=ROOT)
+    def cargo(*args: str) -> list[Json]:
+        output = subprocess.check_output(["cargo", *args], cwd=ROOT)
         return [json.loads(line) for line in output.splitlines()]
 
     def load(self, crate: str) -> Json:
