@@ -32,7 +32,7 @@ for file in "${files[@]}"; do
     # Building an example gives the dependencies the features that they have in the test build.
     cargo build --quiet --locked --manifest-path "$out/source/Cargo.toml" --target-dir "$out" \
         --workspace --bin kvnode --bin kvctl --example check \
-        --config 'profile.dev.package."*".debug-assertions=false' \
+        --config 'build.warnings="allow"' --config 'profile.dev.package."*".debug-assertions=false' \
         --config=profile.dev.package.quorate-{checker,client,placement,proto,raft}.opt-level=0
     mv "$out/debug/kvnode" "$out/debug/kvctl" "$out"
     rm -rf "$out/debug" "$out/source" "$out/source.tar"
