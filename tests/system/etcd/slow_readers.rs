@@ -59,6 +59,17 @@ async fn read_to_end<T>(mut stream: Streaming<T>) -> Result<(), Status> {
     Ok(())
 }
 
+/// Asserts that the node ends a list because it was read too slowly. `so_far` is the result of the
+/// earlier reads.
+async fn assert_too_slow(mut list: Streaming<RangeResponse>, so_far: Result<(), Status>) {
+    let read = if so_far.is_ok() { list.message().await.map(drop) } else { so_far };
+    // gRPC requires this code if a stream ends within a message, whatever the trailers say.
+    assert_fails(read, Code::Internal, "Unexpected EOF");
+    let trailers = list.trailers().await.expect("the end").expect("trailers").into_headers();
+    let status = Status::from_header_map(&trailers).expect("a status");
+    assert_fails(Err::<(), _>(status), Code::Aborted, "read too slowly");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn slow_responses_keep_changes_only_while_the_disk_has_room() {
@@ -85,7 +96,7 @@ async fn slow_responses_keep_changes_only_while_the_disk_has_room() {
         listed = listed.and_then(|()| read_a_little(&mut list));
         saved = saved.and_then(|()| read_a_little(&mut snapshot));
     }
-    assert_fails(listed.and(read_to_end(list).await), Code::Aborted, "read too slowly");
+    assert_too_slow(list, listed).await;
     assert_fails(saved.and(read_to_end(snapshot).await), Code::Aborted, "read too slowly");
     assert!(cluster.log(1).contains("etcd: slow response ended"));
 }
@@ -108,7 +119,7 @@ async fn a_slow_response_gives_way_to_a_follower_that_no_majority_needs() {
         listed = listed.and_then(|()| read_a_little(&mut list));
         assert_eq!(cluster.metric(follower, "quorate_disk_level"), 0.0);
     }
-    assert_fails(listed.and(read_to_end(list).await), Code::Aborted, "read too slowly");
+    assert_too_slow(list, listed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
