@@ -15,7 +15,6 @@ use quorate_proto::raft::v1::ReadEtcdResponse;
 use quorate_proto::raft::v1::etcd_command::Action;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::v1::{Failure, Reason};
-use quorate_router::metrics::ShedReason;
 use quorate_state_machine::etcd::{Deferred, key_values, loaded_len};
 use tokio::time::timeout_at;
 
@@ -62,7 +61,7 @@ async fn run(call: Call<'_>, request: TxnRequest) -> Result<Results, Failure> {
     if !request.is_read_only() {
         return write(&call, request).await;
     }
-    match read(&call, &request, true).await? {
+    match read(&call, &request, 0).await? {
         Ok(results) => Ok(results),
         Err(bytes) => Box::pin(read_with_permit(&call, &request, bytes)).await,
     }
@@ -94,12 +93,12 @@ fn applied(failure: &Failure) -> Failure {
     Failure::of(Reason::OutcomeUnknown, format!("the write's results cannot be sent: {cause}"))
 }
 
-/// Reads once. The inner error asks for a repeat, and is the memory that the results need. Unless
-/// `is_repeatable`, results are sent even if their revision may be trimmed.
+/// Reads once, after `repeat` earlier attempts. The inner error asks for another, and is the memory
+/// that the results need. The last attempt sends results even if their revision may be trimmed.
 async fn read(
     call: &Call<'_>,
     request: &TxnRequest,
-    is_repeatable: bool,
+    repeat: usize,
 ) -> Result<Result<Results, usize>, Failure> {
     let allows_stale = |it: &Request| matches!(it, Request::RequestRange(it) if it.serializable);
     let serializable =
@@ -119,14 +118,20 @@ async fn read(
         return Ok(Ok(Results { txn, transfer: None, is_write: false }));
     }
     let source = Source::of(call);
-    let Some(held) = source.reserve(sizes.in_memory) else { return Ok(Err(sizes.in_memory)) };
+    let held = match source.reserve(sizes.in_memory) {
+        Some(held) => held,
+        None if repeat == 0 => return Ok(Err(sizes.in_memory)),
+        // Others have taken the room during the read, and could do so each time. Only one read is
+        // repeated at a time, so this one may keep its results while it waits.
+        None => Box::pin(source.reserve_when_free(sizes.in_memory, call.context.deadline)).await?,
+    };
     let past = request.earliest_revision();
     let log_time = rest.map(|it| it.log_time).or(past.is_none().then_some(state.log_time));
     let (revision, log_time) = (past.unwrap_or(state.revision), log_time.unwrap_or(0));
     let mut history = None;
     if sizes.has_deferred || rest.is_some() {
         let hold = HistoryHold::of_read(&call.node_ctx, call.id, revision, log_time).await;
-        if hold.is_late && is_repeatable {
+        if hold.is_late && repeat < REPEATS_MAX {
             return Ok(Err(sizes.in_memory));
         }
         history = Some(hold);
@@ -142,7 +147,7 @@ async fn read(
     Ok(Ok(Results { txn, transfer, is_write: false }))
 }
 
-/// Queues a read that must be repeated. It holds nothing while it waits.
+/// Queues a read that must be repeated. It holds nothing while it is queued.
 async fn read_with_permit(
     call: &Call<'_>,
     request: &TxnRequest,
@@ -153,14 +158,13 @@ async fn read_with_permit(
     {
         for repeat in 1..=REPEATS_MAX {
             source.wait_to_reserve(bytes, deadline).await?;
-            match read(call, request, repeat < REPEATS_MAX).await? {
+            match read(call, request, repeat).await? {
                 Ok(results) => return Ok(results),
                 Err(needed) => bytes = needed,
             }
         }
     }
-    call.node_ctx.metrics.shed.record(ShedReason::Bodies);
-    Err(EtcdError::ResponseTooLarge.into())
+    Err(source.shed())
 }
 
 impl Results {

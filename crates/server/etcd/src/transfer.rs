@@ -18,6 +18,7 @@ use quorate_proto::limits::TIMEOUT_MAX;
 use quorate_proto::raft::v1::read_etcd_request::Query;
 use quorate_proto::raft::v1::{EtcdRest, ReadEtcdRequest, ReadEtcdResponse};
 use quorate_proto::v1::{Failure, Reason};
+use quorate_raft::limit_for;
 use quorate_router::context::RequestContext;
 use quorate_router::metrics::ShedReason;
 use quorate_router::node_context::NodeContext;
@@ -85,6 +86,19 @@ impl Source {
         self.wait_for_room(bytes.saturating_add(HEADROOM_BYTES).min(half), deadline).await.map(drop)
     }
 
+    /// Waits to [reserve](Self::reserve) `bytes`. Fails at once if they can never fit.
+    pub async fn reserve_when_free(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Permit, Failure> {
+        let needed = bytes + HEADROOM_BYTES;
+        if needed as u64 > limit_for(needed as u64, self.node_ctx.response_budget.limit()) {
+            return Err(self.shed());
+        }
+        self.wait_for_room(needed, deadline).await.map(without_headroom)
+    }
+
     /// Waits to [reserve](Self::reserve) `bytes`, but at most half of the budget. What cannot be
     /// refused and is larger than that is thus in memory only once at a time.
     pub async fn reserve_in_part(
@@ -98,10 +112,13 @@ impl Source {
 
     pub async fn wait_for_room(&self, bytes: usize, deadline: Instant) -> Result<Permit, Failure> {
         let room = self.node_ctx.response_budget.take(self.user, bytes as u64);
-        timeout_at(deadline, room).await.map_err(|_| {
-            self.node_ctx.metrics.shed.record(ShedReason::Bodies);
-            EtcdError::ResponseTooLarge.into()
-        })
+        timeout_at(deadline, room).await.map_err(|_| self.shed())
+    }
+
+    /// Counts a response for which there is no room, and returns its failure.
+    pub fn shed(&self) -> Failure {
+        self.node_ctx.metrics.shed.record(ShedReason::Bodies);
+        EtcdError::ResponseTooLarge.into()
     }
 }
 
