@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
-use quorate_proto::etcdserverpb::range_request::SortOrder;
+use quorate_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcdserverpb::request_op::Request;
 use quorate_proto::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, KeyValue, PutRequest, RangeRequest, RangeResponse,
@@ -76,11 +76,10 @@ impl Keys {
     }
 
     /// Lists them through each of `nodes`, all at once.
-    async fn list(self, cluster: &Cluster, nodes: &[u64], limit: i64) {
+    async fn list(self, cluster: &Cluster, nodes: &[u64], request: RangeRequest) {
         let list = |id: &u64| {
-            let mut kv = client(cluster, *id);
+            let (mut kv, request) = (client(cluster, *id), request.clone());
             async move {
-                let request = RangeRequest { limit, ..prefix() };
                 let page = kv.range(patient(request)).await.expect("a page").into_inner();
                 assert_eq!((page.count, page.more), (self.count as i64, false));
                 self.assert_are(page.kvs);
@@ -129,7 +128,7 @@ async fn outsider(cluster: &Cluster) -> u64 {
 async fn lists_deletions_and_events_may_exceed_the_buffers() {
     let (cluster, keys) = (start_small(4).await, Keys { count: 90, value_bytes: 100_000 });
     keys.fill(&cluster).await;
-    keys.list(&cluster, &cluster.ids(), 0).await;
+    keys.list(&cluster, &cluster.ids(), prefix()).await;
     keys.delete(&cluster, outsider(&cluster).await).await;
 }
 
@@ -138,7 +137,7 @@ async fn lists_deletions_and_events_may_exceed_the_buffers() {
 async fn a_long_list_of_small_values_arrives_whole_also_as_json() {
     let (cluster, keys) = (start_small(1).await, Keys { count: 3_000, value_bytes: 300 });
     keys.fill(&cluster).await;
-    keys.list(&cluster, &[1], 0).await;
+    keys.list(&cluster, &[1], prefix()).await;
     let (address, body) =
         (cluster.etcd_endpoint(KEYSPACE, 1), r#"{"key": "cy8=", "range_end": "czA="}"#);
     let (code, text) = http(&address, "POST /v3/kv/range", body).expect("a response");
@@ -255,7 +254,8 @@ async fn pages_of_110_mb_take_little_memory() {
     let outsider = outsider(&cluster).await;
     let other = if outsider == 1 { 2 } else { 1 };
     let before = [outsider, other].map(|id| (id, peak_mib(&cluster, id)));
-    keys.list(&cluster, &[outsider, other].repeat(4), 10_000).await;
+    keys.list(&cluster, &[outsider, other].repeat(4), RangeRequest { limit: 10_000, ..prefix() })
+        .await;
     keys.delete(&cluster, outsider).await;
     for (id, before) in before {
         let after = peak_mib(&cluster, id);
@@ -268,7 +268,18 @@ async fn pages_of_110_mb_take_little_memory() {
 async fn many_unlimited_lists_of_many_keys_wait_for_each_other() {
     let (cluster, keys) = (start_small(1).await, Keys { count: 60_000, value_bytes: 200 });
     keys.fill(&cluster).await;
-    keys.list(&cluster, &[1; 16], 0).await;
+    keys.list(&cluster, &[1; 16], prefix()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn sorted_lists_that_fit_one_at_a_time_wait_for_each_other() {
+    // Each takes a little more than half of the buffers.
+    let (cluster, keys) = (start_small(1).await, Keys { count: 12_000, value_bytes: 200 });
+    keys.fill(&cluster).await;
+    // All keys have the same version, so they stay in key order.
+    let (sort_target, sort_order) = (SortTarget::Version.into(), SortOrder::Ascend.into());
+    keys.list(&cluster, &[1; 16], RangeRequest { sort_target, sort_order, ..prefix() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
