@@ -121,8 +121,8 @@ async fn read(
     let held = match source.reserve(sizes.in_memory) {
         Some(held) => held,
         None if repeat == 0 => return Ok(Err(sizes.in_memory)),
-        // Others have taken the room during the read, and could do so each time. Only one read is
-        // repeated at a time, so this one may keep its results while it waits.
+        // Others have taken the room during the read, and could do so each time. A keyspace
+        // repeats one read at a time, so this one may keep its results while it waits.
         None => Box::pin(source.reserve_when_free(sizes.in_memory, call.context.deadline)).await?,
     };
     let past = request.earliest_revision();
