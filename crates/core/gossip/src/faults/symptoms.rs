@@ -25,7 +25,7 @@ const SLOW_RATIO: u32 = 4;
 const MILLICORES_MIN: u32 = 60;
 /// Links that deliver this many KiB per second are overloaded rather than faulty.
 const OVERLOADED_KIB: u32 = 4 * 1024;
-/// How long a backlog or a saturation is remembered. Under overload, the nodes have them in turns.
+/// How long backlogs, stalls and saturation are remembered. Overloaded nodes have them in turns.
 const LOAD_MEMORY: Duration = Duration::from_secs(10);
 
 /// How clearly a symptom shows.
@@ -55,23 +55,33 @@ pub(super) type Symptoms = BTreeMap<Fault, (Strength, Slowness)>;
 /// The recent values that new reports are compared with.
 #[derive(Debug, Default)]
 pub(super) struct Comparison {
-    /// The longest recent sync and backlog of each node that is alive.
-    peaks: BTreeMap<u64, [Peak; 2]>,
+    /// The peaks of each node that is alive.
+    peaks: BTreeMap<u64, Peaks>,
     /// The rate at which each node's links were last saturated.
     saturated_kib: BTreeMap<u64, u32>,
     saturated_until: Duration,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+/// The highest recent values of one node.
+#[derive(Debug, Default)]
+struct Peaks {
+    sync_ms: Peak,
+    backlog_ms: Peak,
+    /// Its CPU use while it had stalls.
+    stalled_millicores: Peak,
+}
+
+#[derive(Debug, Default)]
 struct Peak {
-    millis: u32,
+    value: u32,
     until: Duration,
 }
 
 impl Peak {
-    fn raised(self, millis: u32, now: Duration, memory: Duration) -> Self {
-        let is_replaced = millis >= self.millis || now >= self.until;
-        if is_replaced { Self { millis, until: now + memory } } else { self }
+    fn raise(&mut self, value: u32, now: Duration, memory: Duration) {
+        if value >= self.value || now >= self.until {
+            *self = Self { value, until: now + memory };
+        }
     }
 }
 
@@ -108,11 +118,13 @@ impl Comparison {
     fn remember(&mut self, alive: &BTreeMap<u64, &GossipRecord>, now: Duration) {
         self.peaks.retain(|node, _| alive.contains_key(node));
         for (&node, record) in alive {
-            let (delays, [sync, backlog]) = (delays(record), self.peaks.entry(node).or_default());
+            let (delays, peaks) = (delays(record), self.peaks.entry(node).or_default());
             // When all disks recover, the syncs in flight end at different times, and the last one
             // must not make its disk look slow.
-            *sync = sync.raised(record.sync_ms, now, Duration::from_millis(record.sync_ms.into()));
-            *backlog = backlog.raised(delays.backlog_ms, now, LOAD_MEMORY);
+            peaks.sync_ms.raise(record.sync_ms, now, Duration::from_millis(record.sync_ms.into()));
+            peaks.backlog_ms.raise(delays.backlog_ms, now, LOAD_MEMORY);
+            let millicores = if delays.stalls > 0 { delays.millicores } else { 0 };
+            peaks.stalled_millicores.raise(millicores, now, LOAD_MEMORY);
             if delays.saturated_kib > 0 {
                 self.saturated_kib.insert(node, delays.saturated_kib);
                 self.saturated_until = now + LOAD_MEMORY;
@@ -150,16 +162,18 @@ impl<'a> Reports<'a> {
     fn slowness(&self, node: u64) -> Option<(Strength, Slowness)> {
         let record = self.alive.get(&node);
         let (sync_ms, own) = record.map_or((0, &NO_DELAYS), |it| (it.sync_ms, delays(it)));
-        let peaks = |at: usize| self.earlier.peaks.values().map(move |it| it[at].millis);
+        let syncs = self.earlier.peaks.values().map(|it| it.sync_ms.value);
+        let backlogs = self.earlier.peaks.values().map(|it| it.backlog_ms.value);
         let stalls = self.alive.values().map(|it| delays(it).stalls);
         let stalled = self.outlier_strength(own.stalls, SLOW_STALL_COUNT, stalls);
         let late = self.late_messages(node);
         let is_overloaded = stalled.or(late).is_some() && self.is_overloaded(node);
         let late = late.filter(|_| !is_overloaded);
+        let starved = stalled.filter(|_| !is_overloaded && !self.shares_cpu_limit(node, own));
         let symptoms = [
-            (SlowCause::Stalls, stalled.filter(|_| !is_overloaded)),
-            (SlowCause::Syncs, self.outlier_strength(sync_ms, SLOW_SYNC_MS, peaks(0))),
-            (SlowCause::Backlog, self.outlier_strength(own.backlog_ms, SLOW_BACKLOG_MS, peaks(1))),
+            (SlowCause::Stalls, starved),
+            (SlowCause::Syncs, self.outlier_strength(sync_ms, SLOW_SYNC_MS, syncs)),
+            (SlowCause::Backlog, self.outlier_strength(own.backlog_ms, SLOW_BACKLOG_MS, backlogs)),
             (if stalled.is_some() { SlowCause::Stalls } else { SlowCause::Messages }, late),
         ];
         let (cause, strength) = symptoms.into_iter().rev().max_by_key(|it| it.1)?;
@@ -206,6 +220,15 @@ impl<'a> Reports<'a> {
         let rate = own.saturated_kib;
         let mut others = self.earlier.saturated_kib.iter().filter(|(other, _)| **other != node);
         is_computing || rate >= OVERLOADED_KIB || others.any(|(_, it)| rate > 0 && *it <= 2 * rate)
+    }
+
+    /// Returns whether another node has recently stalled at about the same CPU use. With equal CPU
+    /// limits, all overloaded nodes use the same amount, and chance decides which stalls most.
+    fn shares_cpu_limit(&self, node: u64, own: &Delays) -> bool {
+        let others = self.earlier.peaks.iter().filter(|(other, _)| **other != node);
+        let mut limits = others.map(|(_, it)| it.stalled_millicores.value);
+        let used = own.millicores;
+        used > MILLICORES_MIN && limits.any(|limit| limit.abs_diff(used) <= used / 3)
     }
 
     /// Returns the cut links, and the slow ones that no slow node explains.

@@ -192,6 +192,26 @@ fn a_stalled_node_is_slow_unless_it_does_more_work_than_the_others() {
 }
 
 #[test]
+fn nodes_that_stall_at_the_same_cpu_use_are_overloaded_and_not_slow() {
+    let mut cluster = Cluster::of(5);
+    assert_eq!(cluster.stalls(&[(16, 80), (2, 70), (0, 75), (0, 75), (0, 10)]), []);
+    assert_eq!(cluster.stalls(&[(0, 75), (8, 80), (0, 75), (0, 75), (0, 10)]), [], "in turns");
+    cluster.run(10_000);
+    assert_eq!(cluster.run(2_000), [Fault::SlowNode(2)], "only it still stalls");
+
+    let found = |nodes: &[_]| Cluster::of(3).stalls(nodes);
+    assert_eq!(found(&[(16, 200), (2, 400), (0, 200)]), [Fault::SlowNode(1)], "a higher limit");
+    assert_eq!(found(&[(16, 20), (2, 20), (0, 20)]), [Fault::SlowNode(1)], "it is starved");
+}
+
+#[test]
+fn late_messages_count_among_nodes_with_the_same_cpu_limit() {
+    let mut cluster = Cluster::of(3);
+    cluster.stalls(&[(2, 80), (2, 80), (0, 80)]);
+    assert_eq!(cluster.late(&[(2, 1, 8), (3, 1, 8)], 2_000), [Fault::SlowNode(1)]);
+}
+
+#[test]
 fn a_shard_that_saturates_the_links_of_every_leader_moves_once() {
     let lead = |cluster: &mut Cluster, node: u64, kib: u32| {
         (1..=3).for_each(|it| cluster.delays(it).saturated_kib = if it == node { kib } else { 0 });
