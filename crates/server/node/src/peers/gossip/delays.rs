@@ -61,10 +61,11 @@ impl DelaySampler {
         }
         let delays = self.meter.observe(&sample);
         if detector.records().any(|it| it.node_id == node_ctx.node.0 && it.delays != delays) {
-            let Delays { backlog_ms, late_links, stalls, .. } = delays.clone().unwrap_or_default();
+            let Delays { backlog_ms, late_links, stalls, millicores, .. } =
+                delays.clone().unwrap_or_default();
             let links = late_links.iter().map(|(peer, count)| format!("n{peer}:{count}"));
             let late_links = Vec::from_iter(links).join(" ");
-            debug!(backlog_ms, stalls, late_links, "gossip: delays changed");
+            debug!(backlog_ms, stalls, millicores, late_links, "gossip: delays changed");
         }
         delays
     }
