@@ -13,7 +13,7 @@ use quorate_client::api::{
 use quorate_client::{Client, ClientConfig, Error, WriteId};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::raw::{RPC_TIMEOUT, within};
-use quorate_tests::{Cluster, ClusterOptions, Network, until, until_async};
+use quorate_tests::{Cluster, ClusterOptions, Network, until_async};
 use tokio::sync::Semaphore;
 
 /// Increments in all.
@@ -313,8 +313,6 @@ async fn leader_alone(cluster: &Cluster, client: &Client) -> Alone {
         let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
         for other in &others {
             cluster.pause(*other);
-            // Its other threads continue until one of them has taken the signal.
-            until("it stands still", TIMEOUT, || cluster.is_paused(*other).then_some(()));
         }
         let first = add_ten(cluster, leader, &key, &session, Duration::from_millis(300)).await;
         let first = first.expect_err("two of three are stopped");

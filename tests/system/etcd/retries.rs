@@ -3,8 +3,6 @@
 use quorate_proto::etcdserverpb::WatchCreateRequest;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate_tests::cluster::TIMEOUT;
-use quorate_tests::until;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -26,7 +24,6 @@ async fn without_a_majority_a_write_is_unknown_and_watchers_wait() {
     let (mut watch, _) = Watch::open(&node, watcher()).await;
     for id in cluster.ids().into_iter().filter(|id| *id != leader) {
         cluster.pause(id);
-        until("the follower is paused", TIMEOUT, || cluster.is_paused(id).then_some(()));
     }
     let mut kv = KvClient::new(node);
     assert_fails(kv.put(put("b", "1")).await, Code::Unknown, "request timed out");

@@ -453,14 +453,16 @@ impl Cluster {
         self.wait_exit(id)
     }
 
-    /// Pauses a node with SIGSTOP.
+    /// Pauses a node with SIGSTOP, and waits until it has stopped or exited.
     pub fn pause(&self, id: u64) {
         self.signal(id, Signal::STOP);
+        // Its other threads continue until one of them has taken the signal.
+        until(&format!("node {id} is paused"), TIMEOUT, || {
+            (self.is_paused(id) || self.has_exited(id)).then_some(())
+        });
     }
 
-    /// Whether [`Cluster::pause`] has taken effect.
-    #[must_use]
-    pub fn is_paused(&self, id: u64) -> bool {
+    pub(crate) fn is_paused(&self, id: u64) -> bool {
         process_state(self.pid(id)) == Some('T')
     }
 

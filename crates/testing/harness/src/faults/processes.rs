@@ -83,13 +83,10 @@ impl Nemesis<'_> {
         };
         victims.retain(|id| self.cluster.is_running(*id));
         victims.iter().for_each(|id| self.cluster.pause(*id));
-        let stand = try_until(EFFECT_TIMEOUT, || async {
-            victims.iter().all(|id| self.cluster.is_paused(*id)).then_some(())
-        });
-        let stand = stand.await.is_some();
+        let are_paused = victims.iter().all(|id| self.cluster.is_paused(*id));
         let fault = ActiveFault::new(kind, names(&victims), Undo::Resume(victims.clone()));
         let fault = fault.on(&victims);
-        if stand && !victims.is_empty() {
+        if are_paused && !victims.is_empty() {
             return Ok(fault);
         }
         victims.iter().for_each(|id| self.cluster.resume(*id));
