@@ -7,7 +7,7 @@ use quorate_tests::{Cluster, ClusterOptions, Network, until_async};
 
 use super::backups::assert_mentions;
 use super::support::{kvctl, kvctl_fails};
-use crate::cluster::membership::{map_where, recover as recover_offline};
+use crate::cluster::membership::{self, map_where, recover as recover_offline};
 use crate::keyspaces::recovery::inspect;
 
 async fn recover(cluster: &Cluster, lost: u64) {
@@ -43,7 +43,8 @@ async fn a_second_recovery_continues_from_a_kept_copy() {
     cluster.wait_converged().await;
     // Of equal logs, the one with the required label is chosen.
     cluster.kill(5);
-    kvctl(&cluster, "node label 4 role=write");
+    // If n5 led the meta group, the outcome of the first attempt can be unknown.
+    membership::kvctl(&cluster, "node label 4 role=write", 0);
     // The new read replicas on n3 stay empty.
     cluster.links().set_all(&[(3, 4), (4, 3)], Link::Cut);
     recover(&cluster, 5).await;
