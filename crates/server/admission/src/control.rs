@@ -106,10 +106,10 @@ pub struct ConcurrencyLimiter {
 #[derive(Debug)]
 struct DelayWindow {
     ends: Instant,
-    /// The minimum delay observed.
-    min_delay: Option<Duration>,
-    /// The minimum delay of the previous window.
-    previous_min_delay: Option<Duration>,
+    /// The minimum delays observed, indexed by whether the request is large.
+    min_delays: [Option<Duration>; 2],
+    /// Those of the previous window.
+    previous_min_delays: [Option<Duration>; 2],
     /// The peak number of admitted requests in flight.
     peak: usize,
 }
@@ -184,8 +184,8 @@ impl ConcurrencyLimiter {
     fn of(what: &'static str, held_max: u64) -> Arc<Self> {
         let window = DelayWindow {
             ends: Instant::now() + WINDOW,
-            min_delay: None,
-            previous_min_delay: None,
+            min_delays: [None; 2],
+            previous_min_delays: [None; 2],
             peak: 0,
         };
         Arc::new(Self {
@@ -229,10 +229,8 @@ impl ConcurrencyLimiter {
         self.roll_window(&mut window, now);
         window.peak = window.peak.max(in_flight);
         let left = request.deadline.saturating_duration_since(now);
-        // The delay of large writes says little about a small one, which has reserves of its own.
-        let overtakes = || bytes <= SMALL_BYTES && self.pools.lock().active.total.bytes.large > 0;
-        match window.delay() {
-            Some(delay) if delay > left && !overtakes() => {
+        match window.delay(bytes) {
+            Some(delay) if delay > left => {
                 let message = format!(
                     "the call has {left:.1?} left, and {what} now take {delay:.1?} at least; \
                      increase the timeout"
@@ -243,16 +241,12 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// Records how long a request waited for the engine.
-    pub fn observe(&self, delay: Duration) {
-        self.observe_at(delay, Instant::now());
-    }
-
-    /// Like [`Self::observe`], for a caller that has just read the clock.
-    pub fn observe_at(&self, delay: Duration, now: Instant) {
+    /// Records that a request of `bytes` has waited for the engine from `started` until `now`.
+    pub fn observe(&self, bytes: u64, started: Instant, now: Instant) {
         let mut window = self.window.lock();
         self.roll_window(&mut window, now);
-        window.min_delay = Some(window.min_delay.map_or(delay, |min_delay| min_delay.min(delay)));
+        let min_delay = &mut window.min_delays[usize::from(bytes > SMALL_BYTES)];
+        *min_delay = shortest([*min_delay, Some(now - started)]);
     }
 
     /// If the window has expired, adjusts the limit and starts a new window.
@@ -263,7 +257,7 @@ impl ConcurrencyLimiter {
         let limit = self.limit.load(Ordering::Acquire);
         let scale = self.scale.load(Ordering::Relaxed);
         let (floor, target) = (FLOOR * scale as usize, TARGET * scale);
-        let next = match window.min_delay {
+        let next = match shortest(window.min_delays) {
             Some(min_delay) if min_delay > target => {
                 let fits = window.peak as f64 * target.as_secs_f64() / min_delay.as_secs_f64();
                 (fits as usize).min(limit)
@@ -277,8 +271,8 @@ impl ConcurrencyLimiter {
         let recent = now < window.ends + WINDOW;
         *window = DelayWindow {
             ends: now + WINDOW,
-            min_delay: None,
-            previous_min_delay: window.min_delay.filter(|_| recent),
+            min_delays: [None; 2],
+            previous_min_delays: if recent { window.min_delays } else { [None; 2] },
             peak: self.pools.lock().active.total.count.min(limit),
         };
     }
@@ -298,13 +292,16 @@ impl ConcurrencyLimiter {
 }
 
 impl DelayWindow {
-    /// The minimum delay over this window and the previous one.
-    fn delay(&self) -> Option<Duration> {
-        match (self.min_delay, self.previous_min_delay) {
-            (Some(now), Some(before)) => Some(now.min(before)),
-            (now, before) => now.or(before),
-        }
+    /// The minimum delay of requests like one of `bytes`, over this window and the previous one.
+    /// Small requests have reserves of their own, so the delay of large ones says little about them.
+    fn delay(&self, bytes: u64) -> Option<Duration> {
+        let class = usize::from(bytes > SMALL_BYTES);
+        shortest([self.min_delays[class], self.previous_min_delays[class]])
     }
+}
+
+fn shortest(delays: [Option<Duration>; 2]) -> Option<Duration> {
+    delays.into_iter().flatten().min()
 }
 
 fn overloaded(message: String) -> Failure {

@@ -21,6 +21,10 @@ fn of(bytes: u64) -> AdmissionRequest {
     AdmissionRequest { bytes, ..request(5_000) }
 }
 
+fn observe(limiter: &ConcurrencyLimiter, bytes: u64, delay: Duration) {
+    limiter.observe(bytes, Instant::now() - delay, Instant::now());
+}
+
 /// The result of offering load to a simulated node that completes `rate` requests per second,
 /// each taking at least `least`.
 #[derive(Debug, Default)]
@@ -56,7 +60,7 @@ async fn offer(
                 break;
             }
             let Some((begun, permit)) = queue.pop_front() else { break };
-            admission.observe(begun.elapsed());
+            admission.observe(0, begun, Instant::now());
             load.done += 1;
             load.longest = load.longest.max(begun.elapsed());
             drop(permit);
@@ -247,10 +251,12 @@ async fn slow_large_writes_are_limited_before_they_run_late_only_if_others_are_q
 async fn the_delay_of_large_writes_refuses_no_small_one() {
     let writes = AdmissionControl::new(64 << 20).writes;
     let large = writes.admit(&of(1 << 20)).unwrap();
-    writes.observe(Duration::from_secs(6));
+    observe(&writes, 1 << 20, Duration::from_secs(6));
     assert!(writes.admit(&of(9)).is_ok());
     assert!(writes.admit(&of(1 << 20)).is_err());
     drop(large);
+    assert!(writes.admit(&of(9)).is_ok(), "the last large write has just ended");
+    observe(&writes, 9, Duration::from_secs(6));
     assert!(writes.admit(&of(9)).is_err());
 }
 
@@ -309,7 +315,7 @@ async fn distance_is_no_overload_but_too_many_requests_still_are() {
 #[tokio::test(start_paused = true)]
 async fn a_call_without_enough_time_is_refused_at_once() {
     let admission = ConcurrencyLimiter::of("reads", u64::MAX);
-    admission.observe(Duration::from_millis(30));
+    observe(&admission, 0, Duration::from_millis(30));
     assert!(admission.admit(&request(100)).is_ok());
     let refused = admission.admit(&request(20)).expect_err("30 ms are more");
     assert_eq!(refused.reason(), Reason::Overloaded);

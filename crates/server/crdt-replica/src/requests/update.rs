@@ -98,7 +98,8 @@ async fn append(
         let update = access::update(&local.writer, target.schema, changes);
         match timeout_at(target.context.deadline, update).await {
             Ok(Ok(staged)) => {
-                target.node_ctx().admission.writes.observe(started.elapsed());
+                let bytes = request.encoded_len() as u64;
+                target.node_ctx().admission.writes.observe(bytes, started, Instant::now());
                 return Ok(staged);
             }
             Ok(Err(AccessError::NeedsRights { missing })) => {

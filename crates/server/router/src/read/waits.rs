@@ -231,7 +231,7 @@ async fn wait_for_read_index(
         now = Instant::now();
     }
     context.record_stage_at("applied", now);
-    node_ctx.admission.reads.observe_at(now - started, now);
+    node_ctx.admission.reads.observe(0, started, now);
     Ok(true)
 }
 

@@ -114,7 +114,7 @@ pub async fn propose_behind(
         }
         Err(_) if cancel_guard.try_claim() => {
             node_ctx.metrics.shed.record(ShedReason::Deadline);
-            node_ctx.admission.writes.observe(started.elapsed());
+            node_ctx.admission.writes.observe(bytes, started, Instant::now());
             let message = "the deadline passed while the write was queued; it was not proposed";
             return Err(retry_after(Failure::of(Reason::Overloaded, message), 100));
         }
@@ -124,9 +124,8 @@ pub async fn propose_behind(
     };
     let now = Instant::now();
     let acknowledge = |at: LogId, level, ack: AckLevel, copies, replicas| {
-        let elapsed = now - started;
-        node_ctx.admission.writes.observe_at(elapsed, now);
-        node_ctx.metrics.calls.proposal_seconds.observe_duration(elapsed);
+        node_ctx.admission.writes.observe(bytes, started, now);
+        node_ctx.metrics.calls.proposal_seconds.observe_duration(now - started);
         let receipt = node_ctx.receipt(shard, level, at.term, at.index);
         Receipt { ack: ack.into(), copies, replicas, ..receipt }
     };
