@@ -22,7 +22,7 @@ use quorate_raft::{QuotaUsage, SMALL_BYTES, limit_for};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use self::large_limit::LargeLimit;
+use self::large_limit::{BACKLOG_BYTES, LargeLimit};
 use crate::budget::User;
 
 /// The maximum number of parked requests. Further ones stay active while they wait.
@@ -203,6 +203,11 @@ impl Pools {
         [&self.active, &self.queued].iter().all(|it| it.total.except(it.forwarded).bytes.large == 0)
     }
 
+    fn has_large_backlog(&self) -> bool {
+        let active = self.active.total.except(self.active.forwarded);
+        self.queued.total.bytes.large > 0 || active.bytes.large > BACKLOG_BYTES
+    }
+
     /// Queues a request, unless the queue is full or its wait has become longer than `patience`.
     fn enqueue(
         &mut self,
@@ -367,7 +372,7 @@ impl Drop for Admitted {
         if let Some((since, patience)) = self.large {
             let has_completed = waiter.is_none() && !*self.has_failed.get_mut();
             pools.large_limit.record(if has_completed { bytes } else { 0 }, since, patience);
-            if pools.queued.total.bytes.large > 0 {
+            if pools.has_large_backlog() {
                 pools.large_limit.record_backlog(since, patience);
             }
         }

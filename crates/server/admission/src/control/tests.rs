@@ -214,6 +214,13 @@ async fn failed_large_writes_do_not_raise_their_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn limited_large_writes_are_queued_for_a_quarter_of_their_patience() {
+    // One is active. Each of the others should take 250 ms, and they can wait for 1.5 s.
+    let flood = Vec::from_iter(std::iter::from_fn(after_a_late_write().await));
+    assert_eq!(flood.len(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_burst_after_an_overload_is_not_refused() {
     let admit = after_a_late_write().await;
     tokio::time::advance(Duration::from_millis(300)).await;
@@ -236,14 +243,14 @@ async fn large_writes_are_limited_only_once_equally_patient_ones_run_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_large_writes_are_limited_before_they_run_late_only_if_others_are_queued() {
-    for (in_flight, is_limited) in [(8, false), (60, true)] {
+async fn slow_large_writes_are_limited_before_they_run_late_only_if_others_wait() {
+    for (in_flight, is_limited) in [(8, false), (16, true), (60, true)] {
         let writes = AdmissionControl::new(64 << 20).writes;
         let admit = || writes.admit(&AdmissionRequest { bytes: 1 << 20, ..request(2_000) }).ok();
         let mut slow = Vec::from_iter((0..in_flight).map(|_| admit().unwrap()));
         tokio::time::advance(Duration::from_secs(1)).await;
         slow.remove(0).handle().unwrap().mark_failed();
-        assert_eq!(admit().is_none(), is_limited);
+        assert_eq!(admit().is_some_and(|mut it| is_active(&mut it)), !is_limited, "{in_flight}");
     }
 }
 

@@ -12,6 +12,8 @@ use tokio::time::Instant;
 /// The time that the writes in flight should take, beyond that for [`BYTES_MIN`].
 const DELAY: Duration = Duration::from_millis(250);
 const BYTES_MIN: u64 = 1 << 20;
+/// With this much in flight, about half of it waits for the window of a leader.
+pub(super) const BACKLOG_BYTES: u64 = 12 << 20;
 /// How long the limit applies after a write has run late or was refused.
 const HOLD: Duration = Duration::from_secs(5);
 /// The limit is lifted this often. On a slow disk, it could itself keep the writes late.
@@ -35,10 +37,10 @@ struct Overload {
 }
 
 impl LargeLimit {
-    /// Refuses a write that would spend over half of its patience behind the `queued` bytes. In a
-    /// longer queue, each write would start with little time left.
+    /// Refuses a write that would spend over a quarter of its patience behind the `queued` bytes.
+    /// The rest allows for a falling rate, without which writes would start with little time left.
     pub fn refuses(&mut self, queued: u64, patience: Duration) -> bool {
-        let is_refused = DELAY.mul_f64(queued as f64 / self.bytes_max() as f64) > patience / 2;
+        let is_refused = DELAY.mul_f64(queued as f64 / self.bytes_max() as f64) > patience / 4;
         if is_refused {
             self.record(0, Instant::now(), Duration::ZERO);
         }
@@ -68,8 +70,8 @@ impl LargeLimit {
         self.late.take_if(|it| now - it.last >= DELAY);
     }
 
-    /// Notes that a write has ended while others are queued. If it has used half of its patience,
-    /// those will run late, and waiting until they have would waste the work on them.
+    /// Notes that a write has ended while others wait. If it has used half of its patience, those
+    /// will run late, and waiting until they have would waste the work on them.
     pub fn record_backlog(&mut self, since: Instant, patience: Duration) {
         let now = Instant::now();
         if now >= since + patience / 2 {
