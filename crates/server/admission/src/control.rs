@@ -293,7 +293,7 @@ impl ConcurrencyLimiter {
 
 impl DelayWindow {
     /// The minimum delay of requests like one of `bytes`, over this window and the previous one.
-    /// Small requests have reserves of their own, so the delay of large ones says little about them.
+    /// Small requests have their own reserves, so the delay of large ones says little about them.
     fn delay(&self, bytes: u64) -> Option<Duration> {
         let class = usize::from(bytes > SMALL_BYTES);
         shortest([self.min_delays[class], self.previous_min_delays[class]])
