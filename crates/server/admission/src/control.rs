@@ -294,9 +294,11 @@ impl ConcurrencyLimiter {
 impl DelayWindow {
     /// The minimum delay of requests like one of `bytes`, over this window and the previous one.
     /// Small requests have their own reserves, so the delay of large ones says little about them.
+    /// A large request takes at least as long as a small one.
     fn delay(&self, bytes: u64) -> Option<Duration> {
-        let class = usize::from(bytes > SMALL_BYTES);
-        shortest([self.min_delays[class], self.previous_min_delays[class]])
+        let [small, large] =
+            [0, 1].map(|class| shortest([self.min_delays[class], self.previous_min_delays[class]]));
+        if bytes > SMALL_BYTES { large.or(small) } else { small }
     }
 }
 

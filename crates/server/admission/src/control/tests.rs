@@ -244,13 +244,14 @@ async fn large_writes_are_limited_only_once_equally_patient_ones_run_late() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_large_writes_are_limited_before_they_run_late_only_if_others_wait() {
-    for (in_flight, is_limited) in [(8, false), (16, true), (60, true)] {
+    let (active, queued, refused) = (Some(true), Some(false), None);
+    for (in_flight, expected) in [(8, active), (16, queued), (60, refused)] {
         let writes = AdmissionControl::new(64 << 20).writes;
         let admit = || writes.admit(&AdmissionRequest { bytes: 1 << 20, ..request(2_000) }).ok();
         let mut slow = Vec::from_iter((0..in_flight).map(|_| admit().unwrap()));
         tokio::time::advance(Duration::from_secs(1)).await;
         slow.remove(0).handle().unwrap().mark_failed();
-        assert_eq!(admit().is_some_and(|mut it| is_active(&mut it)), !is_limited, "{in_flight}");
+        assert_eq!(admit().map(|mut it| is_active(&mut it)), expected, "{in_flight}");
     }
 }
 
@@ -324,6 +325,7 @@ async fn a_call_without_enough_time_is_refused_at_once() {
     let admission = ConcurrencyLimiter::of("reads", u64::MAX);
     observe(&admission, 0, Duration::from_millis(30));
     assert!(admission.admit(&request(100)).is_ok());
+    assert!(admission.admit(&AdmissionRequest { bytes: 1 << 20, ..request(20) }).is_err());
     let refused = admission.admit(&request(20)).expect_err("30 ms are more");
     assert_eq!(refused.reason(), Reason::Overloaded);
     assert!(refused.message.starts_with("the call has 20.0ms left, and reads now take 30.0ms"));
