@@ -80,6 +80,11 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
+    /// The bytes of the large requests that came from clients.
+    fn large_from_clients(&self) -> u64 {
+        self.total.except(self.forwarded).bytes.large
+    }
+
     fn check(&self, flow: Flow, bytes: u64, places: usize, bytes_max: u64) -> Result<(), Full> {
         let has_place = self.total.count < places
             || self.reserves(flow, |it| it.count as u64).any(|it| it.count < places / 4);
@@ -186,11 +191,10 @@ impl Pools {
         if !self.is_large_write(flow, bytes) || flow.is_exempt {
             return Ok(());
         }
-        let Pool { total, forwarded, by_keyspace, .. } = &self.active;
-        let limit = self.large_limit.bytes_max();
+        let own = self.active.by_keyspace.get(&(flow.user, flow.keyspace));
         // Each user and keyspace may have one, so that none waits behind the flood of another.
-        let has_room = total.except(*forwarded).bytes.large < limit
-            || by_keyspace.get(&(flow.user, flow.keyspace)).is_none_or(|it| it.bytes.large == 0);
+        let has_room = self.active.large_from_clients() < self.large_limit.bytes_max()
+            || own.is_none_or(|it| it.bytes.large == 0);
         if has_room { Ok(()) } else { Err(Full::Late) }
     }
 
@@ -200,12 +204,11 @@ impl Pools {
     }
 
     fn has_no_large_writes(&self) -> bool {
-        [&self.active, &self.queued].iter().all(|it| it.total.except(it.forwarded).bytes.large == 0)
+        self.active.large_from_clients() == 0 && self.queued.large_from_clients() == 0
     }
 
     fn has_large_backlog(&self) -> bool {
-        let active = self.active.total.except(self.active.forwarded);
-        self.queued.total.bytes.large > 0 || active.bytes.large > BACKLOG_BYTES
+        self.queued.total.bytes.large > 0 || self.active.large_from_clients() > BACKLOG_BYTES
     }
 
     /// Queues a request, unless the queue is full or its wait has become longer than `patience`.

@@ -29,7 +29,7 @@ const WINDOW_BYTES: u32 = 11 << 19;
 const LARGE_WINDOW_BYTES: u32 = 4 << 20;
 /// The window for the large writes of all shards. More would overflow the send queues, and the
 /// repeated entries would displace new ones.
-const NODE_WINDOW_BYTES: u64 = 6 << 20;
+pub(crate) const NODE_WINDOW_BYTES: u64 = 6 << 20;
 /// What a write takes in the log and the delta beyond its own size, roughly.
 const OVERHEAD_BYTES: u64 = 512;
 /// In the middle of the paced range, the rate would fill the whole delta in this many seconds.

@@ -9,11 +9,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::throttle::NODE_WINDOW_BYTES;
+
 /// The time that the writes in flight should take, beyond that for [`BYTES_MIN`].
 const DELAY: Duration = Duration::from_millis(250);
 const BYTES_MIN: u64 = 1 << 20;
 /// With this much in flight, about half of it waits for the window of a leader.
-pub(super) const BACKLOG_BYTES: u64 = 12 << 20;
+pub(super) const BACKLOG_BYTES: u64 = 2 * NODE_WINDOW_BYTES;
 /// How long the limit applies after a write has run late or was refused.
 const HOLD: Duration = Duration::from_secs(5);
 /// The limit is lifted this often. On a slow disk, it could itself keep the writes late.
@@ -38,7 +40,7 @@ struct Overload {
 
 impl LargeLimit {
     /// Refuses a write that would spend over a quarter of its patience behind the `queued` bytes.
-    /// The rest allows for a falling rate, without which writes would start with little time left.
+    /// The margin leaves it time to commit even if the rate falls while it waits.
     pub fn refuses(&mut self, queued: u64, patience: Duration) -> bool {
         let is_refused = DELAY.mul_f64(queued as f64 / self.bytes_max() as f64) > patience / 4;
         if is_refused {

@@ -57,10 +57,12 @@ async fn serve(
     let (target, operation) = (local.target, Operation::update(request));
     let wanted = replica_count("copies", request.copies, local.writer_count())?;
     target.check_quota(changes.only_removes())?;
-    target.wait_for_capacity(changes.only_removes(), request.encoded_len()).await?;
+    let bytes = request.encoded_len();
+    target.wait_for_capacity(changes.only_removes(), bytes).await?;
     let coordination = target.choose_path(operation, false);
 
-    let Observed { value: staged, seen, unsettled } = append(&local, request, changes).await?;
+    let Observed { value: staged, seen, unsettled } =
+        append(&local, request, bytes, changes).await?;
     let mut receipt = Receipt { copies: 1, ..local.receipt(unsettled) };
     if coordination != Coordination::None {
         let (dot, replica) = (staged.update.dot, &local.writer.replica);
@@ -89,6 +91,7 @@ async fn serve(
 async fn append(
     local: &Local<'_>,
     request: &UpdateRequest,
+    bytes: usize,
     changes: &Arc<Changes>,
 ) -> Result<Observed<Staged>, Failure> {
     let target = local.target;
@@ -98,8 +101,7 @@ async fn append(
         let update = access::update(&local.writer, target.schema, changes);
         match timeout_at(target.context.deadline, update).await {
             Ok(Ok(staged)) => {
-                let bytes = request.encoded_len() as u64;
-                target.node_ctx().admission.writes.observe(bytes, started, Instant::now());
+                target.node_ctx().admission.writes.observe(bytes as u64, started, Instant::now());
                 return Ok(staged);
             }
             Ok(Err(AccessError::NeedsRights { missing })) => {
