@@ -298,11 +298,11 @@ pub(super) enum Command {
     /// The capacity is the best rate of 1, 64 and 256 clients in a closed loop, with a deadline of
     /// 20 s. Open loops then offer 0.5, 1, 2 and 5 times that. The best closed loop is repeated
     /// after each, and the peak of an open loop is the mean of the closed loops before and after
-    /// it. Twice the capacity is offered three times, and the median round counts. After an
-    /// overload, the load falls to 0.5. It has recovered at the first of three seconds without
-    /// failures whose median latency is within the earlier p99 at that load, or three times the
-    /// earlier median. A failed request counts as refused if the node says that it was not applied,
-    /// and otherwise has an unknown outcome. A run takes about 11 minutes.
+    /// it. Twice the capacity is offered three times, or nine for large puts, and the median round
+    /// counts. After an overload, the load falls to 0.5. It has recovered at the first of three
+    /// seconds without failures whose median latency is within the earlier p99 at that load, or
+    /// three times the earlier median. A failed request counts as refused if the node says that it
+    /// was not applied, and otherwise has an unknown outcome. A run takes about 13 minutes.
     ///
     /// Exits with 3 if a closed loop has an error, or if a gate is missed at twice the capacity:
     /// 0.9 of the load is sent, it keeps 0.8 of its peak, it recovers within 10 s, and no put of

@@ -27,8 +27,9 @@ const CLOSED_DEADLINE: Duration = Duration::from_secs(20);
 /// The offered loads, as multiples of the best closed loop. The first defines normal latency.
 const MULTIPLES: [f64; 4] = [0.5, 1.0, report::GATED_MULTIPLE, 5.0];
 
-/// The rounds at the gated multiple.
+/// The rounds at the gated multiple. The rate of large puts varies the most between rounds.
 const ROUNDS: usize = 3;
+const LARGE_ROUNDS: usize = 9;
 
 /// The rates of the requests that must go on beside the load.
 const OTHER_KEYS_RATE: f64 = 10.0;
@@ -75,8 +76,9 @@ async fn measure(
     let best = closed_loops.iter_mut().max_by(|a, b| a.per_second.total_cmp(&b.per_second));
     let best = best.expect("there are closed loops");
     let (mut capacity, mut steps, mut normal) = (best.per_second, Vec::new(), None);
+    let gated_rounds = if kind == OverloadKind::LargePuts { LARGE_ROUNDS } else { ROUNDS };
     for multiple in MULTIPLES {
-        let count = if multiple == report::GATED_MULTIPLE { ROUNDS } else { 1 };
+        let count = if multiple == report::GATED_MULTIPLE { gated_rounds } else { 1 };
         let mut rounds = Vec::new();
         for round in 1..=count {
             eprintln!("{name}: offering {:.0} per second", multiple * capacity);
