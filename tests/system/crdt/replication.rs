@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use quorate_proto::v1::crdt_change::Action;
-use quorate_proto::v1::{ClusterMap, Outcome, Reason, WriterState};
+use quorate_proto::v1::{ClusterMap, Copies, Outcome, Reason, UpdateRequest, WriterState};
 use quorate_tests::cluster::TIMEOUT;
+use quorate_tests::raw::within;
 use quorate_tests::{Cluster, until_async};
 
 use super::{
-    add, change, create, increment, journals, partition, read, remove, start, update,
+    add, change, create, increment, journals, partition, read, remove, start, stub, update,
     wait_for_count,
 };
 use crate::cluster::membership::{kvctl, map_where, says, will_say};
@@ -112,6 +113,26 @@ async fn a_replaced_replica_hands_over_its_journal() {
     wait_for_votes(&cluster, &holders(&map), 8).await;
     wait_for_no_journal(&cluster, away).await;
     wait_drained(&cluster, &holders(&map)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn an_update_that_outlasts_a_replica_names_the_map_of_its_copies() {
+    let mut cluster = start(4, &["--repair-after=2s"]).await;
+    create(&cluster, "votes", "--type counter").await;
+    let before = map_where(&cluster, "nothing moves", |_| true).await;
+    cluster.kill(holders(&before)[2]);
+    let request = UpdateRequest {
+        keyspace: "votes".into(),
+        key: "yes".into(),
+        changes: vec![increment(1)],
+        copies: Some(Copies { count: 3, ..Copies::default() }),
+        ..UpdateRequest::default()
+    };
+    let response = stub(&cluster, holders(&before)[0]).update(within(TIMEOUT, request)).await;
+    let receipt = response.expect("a new replica has a copy").into_inner().receipt.unwrap();
+    // By the old map, three copies would include one on the dead node.
+    assert!(receipt.copies == 3 && receipt.map_epoch > before.epoch, "{receipt:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,8 +8,7 @@ use quorate_crdt::calm::Operation;
 use quorate_crdt::replica::Observed;
 use quorate_proto::limits::{CRDT_PAGE_BYTES, CRDT_PAGE_DEFAULT};
 use quorate_proto::v1::{
-    ClusterMap, Coordination, Failure, ListKeysRequest, ListKeysResponse, MapKeyspace, Reason,
-    Receipt,
+    ClusterMap, Failure, ListKeysRequest, ListKeysResponse, MapKeyspace, Reason, Receipt,
 };
 use quorate_raft::GroupId;
 use quorate_router::context::RequestContext;
@@ -92,15 +91,14 @@ async fn serve(
     let (target, operation) =
         (local.target, Operation::read(request.reads.as_ref(), request.exact));
     let coordination = target.choose_path(operation, false);
-    let (consulted, replicas) = local.gather(coordination, request.reads).await?;
+    let receipt = local.gather(coordination, request.reads).await?;
     let Observed { value: (values, next_start), seen, unsettled } =
         local.query(move |view| view.list(&request)).await?;
-    let exact = coordination == Coordination::AllWriters;
     Ok(ListKeysResponse {
         crdt_type: target.schema.crdt_type.into(),
         values,
         next_start,
-        receipts: vec![Receipt { consulted, replicas, exact, ..local.receipt(unsettled) }],
+        receipts: vec![Receipt { unsettled, ..receipt }],
         seen: vec![target.encode_seen(&seen)],
     })
 }

@@ -132,29 +132,36 @@ impl<'a> Local<'a> {
         }
     }
 
-    /// Fetches the updates that a read must include. Returns how many writers were consulted, and
-    /// how many there were at that time.
+    /// Fetches the updates that a read must include. Returns a receipt that says how many writers
+    /// were consulted, and how many there were at that time.
     pub async fn gather(
         &self,
         coordination: Coordination,
         reads: Option<Copies>,
-    ) -> Result<(u32, u32), Failure> {
+    ) -> Result<Receipt, Failure> {
         let writers = self.writer_count();
         replica_count("reads", reads, writers)?;
+        let receipt = |consulted: usize, replicas: usize| Receipt {
+            consulted: consulted as u32,
+            replicas: replicas as u32,
+            // Not for a sealed key, whose erase this replica may have missed.
+            exact: coordination == Coordination::AllWriters,
+            ..self.receipt(0)
+        };
         if coordination == Coordination::None {
-            return Ok((1, writers as u32));
+            return Ok(receipt(1, writers));
         }
         let (_parked, deadline) = (self.park(), self.target.deadline());
         if coordination == Coordination::Requested {
             let consult = |count| self.consult(count, deadline);
             let (consulted, writers) =
                 self.wait_for_replicas(reads.unwrap_or_default(), consult).await;
-            return Ok((consulted? as u32, writers as u32));
+            return Ok(receipt(consulted?, writers));
         }
         self.consult_all(deadline).await?;
         // This includes replaced writers that are still handing over.
-        let open = self.writer_nodes().len() as u32;
-        Ok((open, open))
+        let open = self.writer_nodes().len();
+        Ok(receipt(open, open))
     }
 
     /// Waits until this replica has every update that was acknowledged so far.
@@ -253,14 +260,15 @@ impl<'a> Local<'a> {
         Failure { code: Reason::ReadTimeout.code() as i32, ..failure }
     }
 
-    /// The fields that all receipts have.
+    /// The fields that all receipts have. Writers are counted by the latest map, so this must be
+    /// called when they are counted: its epoch tells a client which replicas those were.
     pub fn receipt(&self, unsettled: u64) -> Receipt {
         let Target { map, shard, .. } = self.target;
         Receipt {
             level: ReadLevel::Eventual.into(),
             shard: shard.0,
             node_id: self.target.node_ctx().node.0,
-            map_epoch: map.epoch(),
+            map_epoch: self.target.node_ctx().map.epoch(),
             history: map.proto().history.clone(),
             history_mark: map.proto().history_mark(),
             replicas: self.writer_count() as u32,

@@ -37,18 +37,16 @@ async fn serve(local: Local<'_>, request: &Arc<ReadRequest>) -> Result<ReadRespo
     // The path depends on whether the key is sealed.
     let mut observed = page(&local, request.clone()).await?;
     let coordination = target.choose_path(operation, observed.value.sealed);
-    let (consulted, replicas) = local.gather(coordination, request.reads).await?;
+    let receipt = local.gather(coordination, request.reads).await?;
     if coordination != Coordination::None {
         observed = page(&local, request.clone()).await?;
     }
     let Observed { value, seen, unsettled } = observed;
     let is_final = target.classify(operation, value.sealed).finality == Finality::Always;
-    // A replica that takes a key for sealed may have missed its erase.
-    let exact = coordination == Coordination::AllWriters;
     Ok(ReadResponse {
         crdt_type: target.schema.crdt_type.into(),
         value: Some(value),
-        receipt: Some(Receipt { consulted, replicas, is_final, exact, ..local.receipt(unsettled) }),
+        receipt: Some(Receipt { is_final, unsettled, ..receipt }),
         seen: target.encode_seen(&seen),
     })
 }

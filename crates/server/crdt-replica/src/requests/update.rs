@@ -63,8 +63,9 @@ async fn serve(
 
     let Observed { value: staged, seen, unsettled } =
         append(&local, request, bytes, changes).await?;
-    let mut receipt = Receipt { copies: 1, ..local.receipt(unsettled) };
-    if coordination != Coordination::None {
+    let receipt = if coordination == Coordination::None {
+        Receipt { copies: 1, ..local.receipt(unsettled) }
+    } else {
         let (dot, replica) = (staged.update.dot, &local.writer.replica);
         // The writers are counted after the copies, so they include every writer that has one.
         let count = || (local.copies(dot), local.writer_count());
@@ -76,9 +77,13 @@ async fn serve(
             _ if wanted > 1 => replicate(&local, dot, request.copies.unwrap_or_default()).await?,
             _ => count(),
         };
-        (receipt.copies, receipt.replicas) = (copies as u32, copies.max(writers) as u32);
-        receipt.settled = replica.is_settled(&[dot]);
-    }
+        Receipt {
+            copies: copies as u32,
+            replicas: copies.max(writers) as u32,
+            settled: replica.is_settled(&[dot]),
+            ..local.receipt(unsettled)
+        }
+    };
     Ok(UpdateResponse {
         context: target.schema.context_of(&staged.update),
         counter: staged.counter,
