@@ -73,7 +73,9 @@ async fn a_user_at_ten_times_its_limit_gets_its_rate_and_stalls_no_other() {
     if !begin() {
         return;
     }
-    let floods = throttling::assert_throttled(200, 7).await;
+    let floods = throttling::assert_throttled(&throttling::IDLE_FLOODER, 200, 7).await;
+    let sent = floods.iter().map(|it| it.sent_per_second);
+    assert!(median("puts sent per second", sent.collect()) >= 0.9 * 2_000.0);
     assert!(floods.iter().all(|it| it.served_per_second >= 0.9 * 200.0), "{floods:?}");
     let slowdowns = floods.iter().map(|it| it.p99_beside.div_duration_f64(it.p99_alone));
     // Both bounds are above the medians in the manual, because the rounds vary.

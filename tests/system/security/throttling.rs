@@ -1,5 +1,6 @@
 //! A user who exceeds a rate limit.
 
+use std::process::Command;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
@@ -18,13 +19,30 @@ use tonic::transport::Channel;
 use super::{client_of, owns, start};
 
 /// The flooding user's thread. In the other user's runtime, it would add to the measured latency.
-static FLOODER: LazyLock<Runtime> = LazyLock::new(|| {
-    Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime")
-});
+static FLOODER: LazyLock<Runtime> = LazyLock::new(|| one_thread(|| {}));
+
+/// A flooding user that takes no CPU time from the nodes, like one on another machine.
+pub static IDLE_FLOODER: LazyLock<Runtime> = LazyLock::new(|| one_thread(use_only_idle_time));
+
+fn one_thread(on_start: fn()) -> Runtime {
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(1).thread_name("flooder").on_thread_start(on_start);
+    builder.enable_all().build().expect("a runtime")
+}
+
+/// Lets every other thread preempt this one. Only Linux has such a scheduling policy.
+fn use_only_idle_time() {
+    if let Ok(thread) = std::fs::read_link("/proc/thread-self") {
+        let id = thread.file_name().expect("the thread's id");
+        let status = Command::new("chrt").args(["--idle", "--pid", "0"]).arg(id).status();
+        assert!(status.expect("chrt is installed").success());
+    }
+}
 
 /// What a flooding user got, and another user's latency before and during the flood.
 #[derive(Debug)]
 pub struct Flood {
+    pub sent_per_second: f64,
     pub served_per_second: f64,
     pub p99_alone: Duration,
     /// While the user only sends what its limit allows.
@@ -60,11 +78,11 @@ async fn time_of_ten_refusals(is_served: impl AsyncFn() -> bool) -> Duration {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_principal_at_ten_times_its_share_is_throttled() {
     // A debug build on a busy machine may be too slow to exceed a larger share.
-    assert_throttled(20, 1).await;
+    assert_throttled(&FLOODER, 20, 1).await;
 }
 
 /// Checks that a user is held to its limit in each of several floods.
-pub async fn assert_throttled(share: u32, rounds: usize) -> Vec<Flood> {
+pub async fn assert_throttled(flooder: &Runtime, share: u32, rounds: usize) -> Vec<Flood> {
     let cluster = start(&[]).await;
     for user in ["ada", "hog"] {
         cluster.add_user(user, owns("a/")).await;
@@ -78,12 +96,12 @@ pub async fn assert_throttled(share: u32, rounds: usize) -> Vec<Flood> {
     slowest(&ada).await;
     let hog = cluster.certificates().of_user("hog");
     let kv = {
-        let _entered = FLOODER.enter();
+        let _entered = flooder.enter();
         KvClient::new(Cluster::channel_to(&cluster.endpoint(1), Some(&hog)))
     };
     let mut floods = Vec::new();
     for _ in 0..rounds {
-        floods.push(flood(&kv, share, &ada).await);
+        floods.push(flood(flooder, &kv, share, &ada).await);
     }
 
     // A caller that asks again at once gets ten refusals a second.
@@ -106,12 +124,13 @@ pub async fn assert_throttled(share: u32, rounds: usize) -> Vec<Flood> {
 
 /// Sends `rate` puts per second. Returns the p99 of `other` meanwhile, and their errors.
 async fn beside_puts(
+    flooder: &Runtime,
     kv: &KvClient<Channel>,
     rate: u32,
     other: &Client,
 ) -> (Duration, Vec<Option<Status>>) {
     let (kv, (running, measuring)) = (kv.clone(), oneshot::channel::<()>());
-    let sender = FLOODER.spawn(async move {
+    let sender = flooder.spawn(async move {
         let (mut calls, mut ends) = (tokio::task::JoinSet::new(), Vec::new());
         let mut turns = tokio::time::interval(Duration::from_secs(1) / rate);
         while !running.is_closed() {
@@ -135,10 +154,10 @@ async fn beside_puts(
 }
 
 /// Sends `share` and then ten times as much through `kv`, while `other` measures its latency.
-async fn flood(kv: &KvClient<Channel>, share: u32, other: &Client) -> Flood {
-    let (at_limit, _) = beside_puts(kv, share, other).await;
+async fn flood(flooder: &Runtime, kv: &KvClient<Channel>, share: u32, other: &Client) -> Flood {
+    let (at_limit, _) = beside_puts(flooder, kv, share, other).await;
     let (alone, began) = (slowest(other).await, Instant::now());
-    let (beside, ends) = beside_puts(kv, 10 * share, other).await;
+    let (beside, ends) = beside_puts(flooder, kv, 10 * share, other).await;
     let (served, time) = (ends.iter().filter(|end| end.is_none()).count(), began.elapsed());
     println!("p99 alone {alone:?}, at the limit {at_limit:?}, beside the flood {beside:?}");
     println!("served {served} of {} in {time:?}", ends.len());
@@ -147,5 +166,12 @@ async fn flood(kv: &KvClient<Channel>, share: u32, other: &Client) -> Flood {
     assert!(refused.reason() == Reason::Overloaded && refused.retry_after.is_some(), "{refused:?}");
     // The burst of one second does not count towards the rate.
     let served_per_second = (served as f64 - f64::from(share)) / time.as_secs_f64();
-    Flood { served_per_second, p99_alone: alone, p99_at_limit: at_limit, p99_beside: beside }
+    let sent_per_second = ends.len() as f64 / time.as_secs_f64();
+    Flood {
+        sent_per_second,
+        served_per_second,
+        p99_alone: alone,
+        p99_at_limit: at_limit,
+        p99_beside: beside,
+    }
 }
