@@ -50,10 +50,12 @@ pub struct Flood {
     pub p99_beside: Duration,
 }
 
-/// The 99th percentile of gets that follow each other for two seconds.
+/// The 99th percentile of two seconds of gets.
 async fn slowest(client: &Client) -> Duration {
     let (mut times, start) = (Vec::new(), Instant::now());
     while start.elapsed() < Duration::from_secs(2) {
+        // Without a pause, the gets alone would use a whole core.
+        tokio::time::sleep(Duration::from_millis(1)).await;
         let began = Instant::now();
         client.get("a/1").await.expect("it has no limit");
         times.push(began.elapsed());
