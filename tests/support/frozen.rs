@@ -13,7 +13,7 @@ use crate::binaries::repository;
 const FREEZE: &str = "QUORATE_FREEZE";
 
 /// The feature level of each frozen version.
-const LEVELS: &[u32] = &[2, 4, 5, 6, 7];
+const LEVELS: &[u32] = &[2, 4, 5, 6, 7, 8];
 
 /// The directory of each frozen version.
 #[must_use]

@@ -33,6 +33,13 @@ mod interface_5 {
     include!("../../../../tests/frozen/interface-5/rust/api.rs");
 }
 
+#[allow(warnings, unused, clippy::all, clippy::pedantic)]
+mod interface_6 {
+    use crate::ext;
+
+    include!("../../../../tests/frozen/interface-6/rust/api.rs");
+}
+
 /// Declares one module of re-exports for each crate.
 macro_rules! crates {
     ($($name:ident => $items:tt)+) => {
