@@ -157,8 +157,8 @@ fn a_checkpoint_that_finds_damage_marks_only_its_replica() {
     damage(&node, GROUP);
     drop(pin);
     // The checkpoint of this write cleans up after the last one. That one's own clean-up may be
-    // late, find the damage first, and have the write refused.
-    let _ = node.propose(GROUP, put(GROUP, "other", 200 << 10)).blocking_recv();
+    // late and find the damage first. The write is then refused, or held until a repair.
+    let _response = node.propose(GROUP, put(GROUP, "other", 200 << 10));
     wait("it is damaged", || damaged.has_damage());
     checkpoint(&node, &sound);
     assert!(sound.is_serving() && !sound.has_damage());
