@@ -132,8 +132,8 @@ fn a_sender_that_dies_in_the_middle_leaves_nothing() {
         heard.iter().any(|heard| matches!(heard, Event::SnapshotBegun(_))).then_some(())
     });
     sender.kill();
-    *gate.lock() = true;
     aborted(receiver, "interrupted");
+    *gate.lock() = true;
     receiver.recorder.clear();
     let targets = fixture.targets(&[sender.address, receiver.address]);
     let again = fixture.start(0, listen_again(sender.address), &targets, &|_| {});

@@ -287,7 +287,14 @@ impl Node {
     /// Like kill -9: every socket closes, nothing is said.
     pub fn kill(&mut self) {
         if let Some(runtime) = self.runtime.take() {
+            let metrics = runtime.metrics();
             runtime.shutdown_background();
+            // The shutdown only signals the workers, which keep running tasks until they notice.
+            let deadline = Instant::now() + TIMEOUT;
+            while metrics.num_alive_tasks() > 0 {
+                assert!(Instant::now() < deadline, "the tasks of a killed node still run");
+                std::thread::sleep(Duration::from_millis(1));
+            }
             // A thread that a kill would end.
             self.transport.close_marks();
         }
