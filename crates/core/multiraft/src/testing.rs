@@ -119,8 +119,12 @@ impl Outbox for Peers {
             let is_ack = matches!(reply.message, Message::AppendReply { .. });
             (!is_ack || self.slow.get() != Some(&reply.from.id)).then_some(reply)
         });
-        if let Some(engine) = self.engine.get().and_then(Weak::upgrade) {
-            engine.deliver(responses.collect());
+        let responses: Vec<_> = responses.collect();
+        // Even an empty delivery wakes the engine, which would then never be idle.
+        if !responses.is_empty()
+            && let Some(engine) = self.engine.get().and_then(Weak::upgrade)
+        {
+            engine.deliver(responses);
         }
     }
 }
