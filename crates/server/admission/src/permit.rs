@@ -305,6 +305,8 @@ struct Admitted {
     /// When a large write arrived, and how long it could wait.
     large: Option<(Instant, Duration)>,
     has_failed: AtomicBool,
+    /// Whether it became active at once, although all places were taken.
+    uses_reserve: bool,
     /// The number of its [`Parked`] guards. Locked before `pools`.
     waits: Mutex<usize>,
 }
@@ -350,6 +352,7 @@ impl AdmissionPermit {
             ticket,
             large,
             has_failed: AtomicBool::new(false),
+            uses_reserve: ticket.is_none() && count > places,
             waits,
         };
         Ok((Self { admitted: Arc::new(admitted), activated }, count))
@@ -398,6 +401,12 @@ impl PermitHandle {
         if let Some(admitted) = self.0.upgrade() {
             admitted.has_failed.store(true, Ordering::Relaxed);
         }
+    }
+
+    /// Whether the request was admitted ahead of a flood, with a place from a reserve.
+    #[must_use]
+    pub fn uses_reserve(&self) -> bool {
+        self.0.upgrade().is_some_and(|admitted| admitted.uses_reserve)
     }
 
     /// Moves the request to the parked ones. Returns `None` if there are too many.

@@ -176,6 +176,11 @@ impl RequestContext {
         }
     }
 
+    /// Whether the request was admitted ahead of a flood from another user, keyspace or key.
+    pub(crate) fn uses_reserve(&self) -> bool {
+        self.permit.get().is_some_and(PermitHandle::uses_reserve)
+    }
+
     /// Remembers the permit of a request that is active, so that it can be parked.
     pub(crate) fn attach(&self, permit: &AdmissionPermit) {
         if let Some(handle) = permit.handle() {

@@ -215,7 +215,11 @@ pub(crate) async fn send<R: Forward>(
     hop: Hop<'_>,
     message: &R,
 ) -> Forwarded<R::Response> {
-    let forwarded = match message.to_pipelined(context.stream_slot.is_some()) {
+    // The Pipeline orders the writes of each shard, so a write would wait there behind the flood
+    // that admission control has just let it pass.
+    let is_ordered = context.stream_slot.is_some();
+    let may_pipeline = is_ordered || !context.uses_reserve();
+    let forwarded = match may_pipeline.then(|| message.to_pipelined(is_ordered)).flatten() {
         Some(write) => {
             send_pipelined(connections, context, hop, message, PipelineKind::Writes, write).await
         }

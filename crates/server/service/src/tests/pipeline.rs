@@ -4,6 +4,7 @@ use std::assert_matches;
 use std::collections::VecDeque;
 
 use prost::Message;
+use quorate_admission::{AdmissionPermit, AdmissionRequest, RequestTarget};
 use quorate_proto::method::Method;
 use quorate_proto::raft::v1::step_request::Call;
 use quorate_proto::raft::v1::{ResolveShardRequest, StepRequest};
@@ -233,6 +234,49 @@ fn writes_that_are_passed_on_keep_their_order() {
         let Answer::Get(found) = &answers[&1] else { panic!("{answers:?}") };
         assert_eq!(&found.value[..], b"600");
         assert_eq!(found.receipt.as_ref().expect("a receipt").node_id, 1);
+        asked.stop();
+        server.abort();
+        holder.stop();
+    });
+}
+
+/// Takes every place that a node has for writes of the key `hot`.
+fn flood(node: &Node) -> Vec<AdmissionPermit> {
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+    let admit = |is_forwarded| {
+        let request = AdmissionRequest {
+            user: None,
+            target: RequestTarget::new("", b"hot"),
+            is_forwarded,
+            bytes: 1,
+            queue_deadline: deadline,
+            deadline,
+        };
+        let mut permit = node.shared.admission.admit(Method::Put, &request).ok()??;
+        permit.activation().is_none().then_some(permit)
+    };
+    [false, true].into_iter().flat_map(|it| std::iter::from_fn(move || admit(it))).collect()
+}
+
+#[test]
+fn a_forwarded_write_does_not_wait_behind_a_flood_of_another_key() {
+    block_on(async {
+        let (holder, asked, server) = served_and_asked().await;
+        let put = |key: &'static str| {
+            let mut request = Request::new(PutRequest { key: key.into(), ..Default::default() });
+            request.set_timeout(Duration::from_secs(20));
+            asked.kv.put(request)
+        };
+        let at_holder = flood(&holder);
+        let (hot, ()) = tokio::join!(put("hot"), async {
+            let (writes, flooded) = (&holder.shared.admission.writes, at_holder.len());
+            until("the hot write is queued", || writes.in_flight() > flooded).await;
+            let at_asked = flood(&asked);
+            put("other").await.expect("the other key has a reserve on both nodes");
+            assert_eq!(writes.in_flight(), flooded + 1, "the hot write is still queued");
+            drop((at_holder, at_asked));
+        });
+        hot.expect("it is written after the flood");
         asked.stop();
         server.abort();
         holder.stop();
