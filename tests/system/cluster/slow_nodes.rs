@@ -103,12 +103,18 @@ async fn leaders_leave_a_node_that_is_short_of_cpu_time() {
     slots::run_alone();
     let cluster = with_proxies(ClusterOptions::of(3, SHARDS, &[])).await;
     let [quota, period] = [3, 100].map(Duration::from_millis);
-    let _limit = Cgroup::new(cluster.pid(1), Limit::Cpu { quota, period }).unwrap();
+    let limit = Cgroup::new(cluster.pid(1), Limit::Cpu { quota, period }).unwrap();
     tokio::select! {
         () = load(&cluster, 2, 2_000, Duration::MAX) => {}
         () = leaders_leave(&cluster, &[1]) => {}
     }
     until("n1 names the cause", TIMEOUT, || cluster.log(1).contains("stalls").then_some(()));
+    until("its probe fails", TIMEOUT, || {
+        let (status, why) = cluster.page(1, "/servingz");
+        (status == 503 && why.contains("almost no CPU time")).then_some(())
+    });
+    drop(limit);
+    until("n1 serves", TIMEOUT, || cluster.is_serving(1).then_some(()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -47,6 +47,9 @@ pub struct Slowness {
     pub cause: SlowCause,
     /// Whether its messages are late, so that it cannot even forward requests in time.
     pub is_unresponsive: bool,
+    /// Whether it stalls with almost no CPU time. It finds this by itself, whereas its peers'
+    /// reports of late messages may reach it much later.
+    pub is_starved: bool,
     /// Whether a shard that it leads could barely serve.
     pub is_outage: bool,
 }

@@ -167,7 +167,11 @@ impl Health {
         self.check_live()?;
         self.reach.borrow().clone()?;
         self.check_only_copies()?;
-        if self.cell.get().is_some_and(|it| it.members.slowness(it.node).is_unresponsive) {
+        let slowness = self.cell.get().map(|it| it.members.slowness(it.node)).unwrap_or_default();
+        if slowness.is_starved {
+            return Err("its process is paused or gets almost no CPU time".into());
+        }
+        if slowness.is_unresponsive {
             return Err("its messages to and from the other nodes are late or lost".into());
         }
         match self.cell.authorizer.is_confirmed() {

@@ -179,7 +179,10 @@ impl<'a> Reports<'a> {
         let (cause, strength) = symptoms.into_iter().rev().max_by_key(|it| it.1)?;
         let is_unresponsive = late >= Some(Strength::Weak);
         let is_outage = is_unresponsive || sync_ms.max(own.backlog_ms) >= OUTAGE_MS;
-        Some((strength?, Slowness { cause, is_unresponsive, is_outage }))
+        // A use of 0 is not yet measured.
+        let is_starved =
+            starved >= Some(Strength::Weak) && (1..=MILLICORES_MIN).contains(&own.millicores);
+        Some((strength?, Slowness { cause, is_unresponsive, is_starved, is_outage }))
     }
 
     /// Judges a value, if those of more than half of the other nodes are much smaller.

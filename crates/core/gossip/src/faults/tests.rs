@@ -160,7 +160,7 @@ fn a_backlog_is_slow_unless_the_nodes_have_one_in_turns() {
         assert_eq!(cluster.run(3_000), [], "turn {turn}");
     }
     assert_eq!(cluster.run(10_000), [Fault::SlowNode(2)]);
-    let expected = Slowness { cause: SlowCause::Backlog, is_unresponsive: false, is_outage: true };
+    let expected = Slowness { cause: SlowCause::Backlog, is_outage: true, ..Slowness::default() };
     assert_eq!(cluster.faults.slow[&2], expected);
 }
 
@@ -189,6 +189,16 @@ fn a_stalled_node_is_slow_unless_it_does_more_work_than_the_others() {
     assert_eq!(found(&[(16, 50), (0, 5), (0, 5)]), [Fault::SlowNode(1)]);
     assert_eq!(found(&[(16, 200), (0, 100), (0, 100)]), [], "it leads a hot shard");
     assert_eq!(found(&[(16, 50), (8, 50), (0, 50)]), []);
+}
+
+#[test]
+fn a_stalled_node_is_starved_only_if_it_gets_almost_no_cpu_time() {
+    let is_starved = |millicores| {
+        let mut cluster = Cluster::of(3);
+        cluster.stalls(&[(16, millicores), (0, 300), (0, 300)]);
+        cluster.faults.slow[&1].is_starved
+    };
+    assert_eq!([0, 20, 200].map(is_starved), [false, true, false]);
 }
 
 #[test]
