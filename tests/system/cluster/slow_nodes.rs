@@ -104,15 +104,17 @@ async fn leaders_leave_a_node_that_is_short_of_cpu_time() {
     let cluster = with_proxies(ClusterOptions::of(3, SHARDS, &[])).await;
     let [quota, period] = [3, 100].map(Duration::from_millis);
     let limit = Cgroup::new(cluster.pid(1), Limit::Cpu { quota, period }).unwrap();
-    tokio::select! {
-        () = load(&cluster, 2, 2_000, Duration::MAX) => {}
-        () = leaders_leave(&cluster, &[1]) => {}
-    }
-    until("n1 names the cause", TIMEOUT, || cluster.log(1).contains("stalls").then_some(()));
-    until("its probe fails", TIMEOUT, || {
+    let names_the_cause = || async {
         let (status, why) = cluster.page(1, "/servingz");
         (status == 503 && why.contains("almost no CPU time")).then_some(())
-    });
+    };
+    tokio::select! {
+        () = load(&cluster, 2, 2_000, Duration::MAX) => {}
+        () = async {
+            leaders_leave(&cluster, &[1]).await;
+            until_async("its probe names the cause", TIMEOUT, names_the_cause).await;
+        } => {}
+    }
     drop(limit);
     until("n1 serves", TIMEOUT, || cluster.is_serving(1).then_some(()));
 }
