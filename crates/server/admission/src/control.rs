@@ -6,6 +6,9 @@
 //! (Little's law). If it does not and the limit was reached, the limit grows. As in CoDel, using
 //! the minimum ignores isolated slow requests.
 //!
+//! The minimum says nothing about a flood of one key, because the other keys pass it on their
+//! reserve. While one key holds most places, the limit therefore also follows their turnover.
+//!
 //! The limit never falls below `FLOOR`. On a slow disk the delay is not caused by queueing, and
 //! throughput depends on many writes sharing each sync. Nor is it between distant nodes, so both
 //! `FLOOR` and `TARGET` grow with the [distance](AdmissionControl::set_distance).
@@ -34,6 +37,9 @@ use crate::throttle::Throttle;
 
 /// The acceptable queueing delay.
 const TARGET: Duration = Duration::from_millis(50);
+/// How long a flood of one key may hold each place, as a multiple of [`TARGET`]. Unlike the minimum
+/// delay, that time is a mean and includes forwarding.
+const HOLD_FACTOR: u32 = 4;
 /// The interval between adjustments of the limit.
 const WINDOW: Duration = Duration::from_millis(100);
 /// The minimum and initial limit, equal to one connection's default concurrency.
@@ -257,11 +263,17 @@ impl ConcurrencyLimiter {
         let limit = self.limit.load(Ordering::Acquire);
         let scale = self.scale.load(Ordering::Relaxed);
         let (floor, target) = (FLOOR * scale as usize, TARGET * scale);
+        let active = &mut self.pools.lock().active;
+        let elapsed = now - window.ends + WINDOW;
+        let turnover = std::mem::take(&mut active.released) as f64
+            * (target * HOLD_FACTOR).div_duration_f64(elapsed);
+        let has_slow_hot_key = active.of_hottest_key() > limit / 2 && turnover < limit as f64;
         let next = match shortest(window.min_delays) {
             Some(min_delay) if min_delay > target => {
                 let fits = window.peak as f64 * target.as_secs_f64() / min_delay.as_secs_f64();
                 (fits as usize).min(limit)
             }
+            _ if has_slow_hot_key => limit - limit / 8,
             // Grow only a limit that was actually reached.
             Some(_) if window.peak >= limit => (limit + limit / 8).min(CEILING),
             _ => limit,
@@ -273,7 +285,7 @@ impl ConcurrencyLimiter {
             ends: now + WINDOW,
             min_delays: [None; 2],
             previous_min_delays: if recent { window.min_delays } else { [None; 2] },
-            peak: self.pools.lock().active.total.count.min(limit),
+            peak: active.total.count.min(limit),
         };
     }
 

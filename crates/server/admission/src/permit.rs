@@ -77,9 +77,16 @@ pub(crate) struct Pool {
     by_key: BTreeMap<u64, Usage>,
     /// The key with the most requests when one was last added. There are too many keys to search.
     hottest: u64,
+    /// The number of requests that have left since the limiter last reset this.
+    pub released: usize,
 }
 
 impl Pool {
+    /// The number of requests for the key that has the most.
+    pub(crate) fn of_hottest_key(&self) -> usize {
+        self.by_key.get(&self.hottest).map_or(0, |it| it.count)
+    }
+
     /// The bytes of the large requests that came from clients.
     fn large_from_clients(&self) -> u64 {
         self.total.except(self.forwarded).bytes.large
@@ -117,7 +124,7 @@ impl Pool {
         self.total.add(bytes);
         self.by_user.entry(flow.user).or_default().add(bytes);
         self.by_keyspace.entry((flow.user, flow.keyspace)).or_default().add(bytes);
-        let most = self.by_key.get(&self.hottest).map_or(0, |it| it.count);
+        let most = self.of_hottest_key();
         let of_key = self.by_key.entry(flow.key).or_default();
         of_key.add(bytes);
         if of_key.count > most {
@@ -130,6 +137,7 @@ impl Pool {
 
     fn remove(&mut self, flow: Flow, bytes: u64) {
         self.total.remove(bytes);
+        self.released = self.released.saturating_add(1);
         remove_from(&mut self.by_user, flow.user, bytes);
         remove_from(&mut self.by_keyspace, (flow.user, flow.keyspace), bytes);
         remove_from(&mut self.by_key, flow.key, bytes);

@@ -297,6 +297,36 @@ async fn the_limit_follows_a_node_that_becomes_faster() {
     assert!(load.done >= 2 * 15_000 * 9 / 10, "{load:?}, {slow} then {}", admission.limit());
 }
 
+/// Keeps every place taken by requests for `keys` keys, which complete at `rate` per second, while
+/// a request of another shard is fast in each window. Returns the limit after five seconds.
+async fn limit_beside_fast_requests(
+    limiter: &Arc<ConcurrencyLimiter>,
+    keys: u64,
+    rate: usize,
+) -> usize {
+    let mut targets = (0..keys).cycle().map(|key| RequestTarget::new("", &key.to_le_bytes()));
+    let mut admit = || limiter.admit(&AdmissionRequest { target: targets.next()?, ..of(0) }).ok();
+    let mut active = VecDeque::new();
+    for _ in 0..500 {
+        active.drain(..active.len().min(rate / 100));
+        active.extend(std::iter::from_fn(&mut admit));
+        tokio::time::advance(Duration::from_millis(10)).await;
+        observe(limiter, 0, FAST);
+    }
+    limiter.limit()
+}
+
+#[tokio::test(start_paused = true)]
+async fn fast_requests_do_not_raise_the_limit_of_a_slow_hot_key() {
+    let limiter = ConcurrencyLimiter::of("writes", u64::MAX);
+    assert_eq!(limit_beside_fast_requests(&limiter, 1, 500).await, FLOOR);
+    let limit = limit_beside_fast_requests(&limiter, 1, 10_000).await;
+    assert!((1_500..2_500).contains(&limit), "{limit} requests should take 200 ms");
+    assert_eq!(limit_beside_fast_requests(&limiter, 1, 500).await, FLOOR);
+    // The keys of a stalled shard leave no reserve, so the other shards need a higher limit.
+    assert_eq!(limit_beside_fast_requests(&limiter, 1_000, 500).await, CEILING);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_slow_disk_is_no_overload() {
     let admission = ConcurrencyLimiter::of("writes", u64::MAX);
