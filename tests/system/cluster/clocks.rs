@@ -25,11 +25,16 @@ const WRITES: u32 = 300;
 const TASKS: u32 = 8;
 
 /// Returns how many times as long writes take once one clock is off by `offset` milliseconds.
+///
+/// The writes alternate with those to a cluster whose clocks agree, so that a change in the
+/// machine's speed affects both.
 pub async fn slowdown_of_session_writes(offset: i64) -> f64 {
+    let baseline = Cluster::start(ClusterOptions::default()).await;
+    all_lead(&baseline).await;
+    every_shard_takes_the_sessions_of_every_node(&baseline, 0).await;
+
     let mut cluster = Cluster::start(ClusterOptions::default()).await;
     all_lead(&cluster).await;
-    every_shard_takes_the_sessions_of_every_node(&cluster, 0).await;
-    let sound = median_time_of_writes(&cluster, 0).await;
     cluster.stop(OFF);
     cluster.start_node_with(OFF, &["--clock-offset-ms", &offset.to_string()]);
     cluster.wait_ready().await;
@@ -37,17 +42,16 @@ pub async fn slowdown_of_session_writes(offset: i64) -> f64 {
     every_shard_takes_the_sessions_of_every_node(&cluster, offset).await;
     the_clock_is_named(&cluster, offset).await;
     each_kvctl_writes_through_the_wrong_node(&cluster, offset);
-    let took = median_time_of_writes(&cluster, offset).await;
-    cluster.wait_converged().await;
-    took.div_duration_f64(sound)
-}
 
-async fn median_time_of_writes(cluster: &Cluster, offset: i64) -> Duration {
-    let mut times = Vec::new();
+    let mut rounds = Vec::new();
     for _ in 0..9 {
-        times.push(write_through_every_node(cluster, offset).await);
+        let usual = write_through_every_node(&baseline, 0).await;
+        rounds.push((write_through_every_node(&cluster, offset).await, usual));
     }
-    crate::timing::median(&format!("{offset} ms off"), times)
+    cluster.wait_converged().await;
+    println!("{offset} ms off, and the baseline: {rounds:.0?}");
+    let slowdowns = rounds.iter().map(|(took, usual)| took.div_duration_f64(*usual));
+    crate::timing::median("slowdowns", slowdowns.collect())
 }
 
 /// Writes an unreplicated key of node 1 while that knows only its own wrong clock, and then starts
