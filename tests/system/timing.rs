@@ -91,8 +91,9 @@ async fn session_writes_keep_their_rate_through_every_node_whatever_one_clock_sh
     if !begin() {
         return;
     }
+    let baseline = clocks::start_with_correct_clocks().await;
     for offset in clocks::OFFSETS_MS {
-        let slowdown = clocks::slowdown_of_session_writes(offset).await;
+        let slowdown = clocks::slowdown_of_session_writes(&baseline, offset).await;
         assert!(slowdown < 1.5, "{offset} ms off: {slowdown:.2} times as slow");
     }
 }

@@ -24,17 +24,20 @@ const WRITES: u32 = 300;
 /// Tasks that write at the same time.
 const TASKS: u32 = 8;
 
+/// Starts a cluster whose clocks agree, and in which every shard has taken sessions.
+pub async fn start_with_correct_clocks() -> Cluster {
+    let cluster = Cluster::start(ClusterOptions::default()).await;
+    all_lead(&cluster).await;
+    every_shard_takes_the_sessions_of_every_node(&cluster, 0).await;
+    cluster
+}
+
 /// Returns how many times as long writes take once one clock is off by `offset` milliseconds.
 ///
-/// The writes alternate with those to a cluster whose clocks agree, so that a change in the
+/// The writes alternate with those to `baseline`, whose clocks agree, so that a change in the
 /// machine's speed affects both.
-pub async fn slowdown_of_session_writes(offset: i64) -> f64 {
-    let baseline = Cluster::start(ClusterOptions::default()).await;
-    all_lead(&baseline).await;
-    every_shard_takes_the_sessions_of_every_node(&baseline, 0).await;
-
-    let mut cluster = Cluster::start(ClusterOptions::default()).await;
-    all_lead(&cluster).await;
+pub async fn slowdown_of_session_writes(baseline: &Cluster, offset: i64) -> f64 {
+    let mut cluster = start_with_correct_clocks().await;
     cluster.stop(OFF);
     cluster.start_node_with(OFF, &["--clock-offset-ms", &offset.to_string()]);
     cluster.wait_ready().await;
@@ -45,7 +48,7 @@ pub async fn slowdown_of_session_writes(offset: i64) -> f64 {
 
     let mut rounds = Vec::new();
     for _ in 0..9 {
-        let usual = write_through_every_node(&baseline, 0).await;
+        let usual = write_through_every_node(baseline, 0).await;
         rounds.push((write_through_every_node(&cluster, offset).await, usual));
     }
     cluster.wait_converged().await;
