@@ -64,6 +64,8 @@ def main() -> None:
         traceback.print_tb(error.__traceback__)
         for pod in list(cluster.pods.values()):
             print(f"{pod.name}: {pod.readiness or pod.states}")
+        for claim in cluster.api.get("persistentvolumeclaims")["items"]:
+            print(f"{claim['metadata']['name']}: {claim['status']['phase']}")
         events = (
             f"{it['involvedObject']['name']}: {it['message']}\n"
             for it in cluster.api.get("events")["items"]

@@ -41,7 +41,9 @@ def start(logs: Path) -> Client:
     until("the API server is ready", api.is_ready)
     common = "--kubeconfig=kubeconfig --secure-port=0 --leader-elect=false"
     daemon(f"kube-controller-manager {common} --controllers={CONTROLLERS}")
-    daemon(f"kube-scheduler {common}")
+    # The scheduler can retry a pod before its cache shows the claim as bound (kubernetes#73305).
+    # By default, the next attempt comes after five minutes, which is also Helm's timeout.
+    daemon(f"kube-scheduler {common} --pod-max-in-unschedulable-pods-duration=5s")
     for host, zone in HOSTS.items():
         labels = {"topology.kubernetes.io/zone": zone, "kubernetes.io/hostname": host}
         metadata = {"name": host, "labels": labels}
