@@ -6,7 +6,7 @@ from pathlib import Path
 
 from release import Release
 from runner.cluster import Cluster
-from runner.support import refused, run, succeeds, until
+from runner.support import CommandFailed, refused, run, until
 from writes import Writes
 
 MANUAL = Path("docs/kubernetes-recovery.md")
@@ -59,6 +59,15 @@ def loss_of_a_majority(cluster: Cluster) -> None:
     release.uninstall()
 
 
+def has_plan(release: Release, recover: list[str]) -> bool:
+    """A dry run also succeeds, without any shard, until a surviving leader has stepped down."""
+    try:
+        plan = release.kvctl(*recover, "--dry-run", "-o", "json")
+    except CommandFailed:
+        return False
+    return bool(json.loads(plan)["shards"])
+
+
 def loss_of_some_shards(cluster: Cluster) -> None:
     """Two of five nodes are a majority of some shards, but not of the meta group."""
     release = Release(cluster, "part")
@@ -77,7 +86,7 @@ def loss_of_some_shards(cluster: Cluster) -> None:
     run("kubectl", "delete", *doomed, "--wait=false")
     until("the pods are replaced", lambda: len(set(release.pods()) - set(old)) == 5)
     recover = ["shard", "recover", f"--stopped-for-good={','.join(lost)}"]
-    until("the nodes count as lost", lambda: succeeds(release.kvctl, *recover, "--dry-run"))
+    until("the nodes count as lost", lambda: has_plan(release, recover))
     assert not any(pod.is_ready for pod in release.pods() if pod.name in lost)
     release.kvctl(*recover, "--accept-loss")
     release.settle(5)

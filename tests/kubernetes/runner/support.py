@@ -35,14 +35,6 @@ def refused(reason: str, action: Callable[..., object], *arguments: object) -> N
         raise AssertionError(f"{arguments} should have failed with {reason!r}")
 
 
-def succeeds(action: Callable[..., object], *arguments: object) -> bool:
-    try:
-        action(*arguments)
-    except CommandFailed:
-        return False
-    return True
-
-
 def spawn(function: Callable[..., object], *arguments: object) -> threading.Thread:
     thread = threading.Thread(target=function, args=arguments, daemon=True)
     thread.start()
