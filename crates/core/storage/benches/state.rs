@@ -82,7 +82,6 @@ impl Bench {
 
 fn create(dir: &Path, budget: &Arc<DeltaBudget>) -> (Database, ShardStore) {
     let database = Database::open(dir, DatabaseOptions::default()).unwrap();
-    database.enable_tables();
     let init = ShardInit {
         group: GroupId(1),
         replica: ReplicaId(1),

@@ -37,7 +37,7 @@ mod unsynced;
 use std::fmt;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use quorate_util::pinned::Shown;
@@ -65,9 +65,9 @@ use self::open::{find_blob, prepare_dir};
 use self::sync::GroupCommit;
 use self::tree_list::{SPACER_TREE, TreeList};
 
-/// The cluster version from which a node may [enable tables](Database::enable_tables).
+/// The cluster version from which shards store their rows in tables.
 pub const TABLES_LEVEL: u32 = 5;
-/// The cluster version from which a node may [enable value files](Database::enable_value_files).
+/// The cluster version from which shards may store large tables of values in files.
 pub const VALUE_FILES_LEVEL: u32 = 7;
 
 /// Where large tables of values are stored.
@@ -75,7 +75,7 @@ pub const VALUE_FILES_LEVEL: u32 = 7;
 pub enum ValueBackend {
     /// In sled, like all other tables.
     Sled,
-    /// In files, once they are [enabled](Database::enable_value_files).
+    /// In files, from the cluster version [`VALUE_FILES_LEVEL`].
     File,
 }
 
@@ -92,6 +92,9 @@ pub struct DatabaseOptions {
     pub partition_bytes: u64,
     /// Where large tables of values belong. Checkpoints move those that are elsewhere.
     pub values: ValueBackend,
+    /// Shards are written only in layouts that all nodes of this cluster version can read. By
+    /// default, they get the newest. See also [`Database::raise_cluster_version`].
+    pub cluster_version: u32,
     /// Called at the first fatal failure, on the thread of the failed call. Does nothing by
     /// default: the failure is returned, and every later write returns [`StorageError::Poisoned`].
     pub on_fatal: FatalHook,
@@ -111,6 +114,7 @@ impl Default for DatabaseOptions {
             cache_bytes: 64 << 20,
             partition_bytes: 8 << 20,
             values: ValueBackend::File,
+            cluster_version: u32::MAX,
             on_fatal: Arc::new(|_| {}),
             space: Arc::new(Space::of),
             before_sync: Arc::new(|_| Ok(())),
@@ -154,9 +158,8 @@ struct Inner {
     skipped_rows: AtomicU64,
     bytes_per_access: usize,
     partition_bytes: u64,
-    are_tables_enabled: AtomicBool,
     values: ValueBackend,
-    are_value_files_enabled: AtomicBool,
+    cluster_version: AtomicU32,
 }
 
 impl fmt::Debug for Database {
@@ -217,9 +220,8 @@ impl Database {
             skipped_rows: AtomicU64::new(0),
             bytes_per_access: tree::bytes_per_access(options.cache_bytes),
             partition_bytes: options.partition_bytes,
-            are_tables_enabled: AtomicBool::new(false),
             values: options.values,
-            are_value_files_enabled: AtomicBool::new(false),
+            cluster_version: AtomicU32::new(options.cluster_version),
         }));
         database.check_blobs()?;
         // A killed process may have left the recovered data only in the page cache.
@@ -239,26 +241,19 @@ impl Database {
         &self.0.syncs
     }
 
-    /// Lets shards store their rows in tables, and convert those that they have. Releases below
-    /// [`TABLES_LEVEL`] cannot open such a shard.
-    pub fn enable_tables(&self) {
-        self.0.are_tables_enabled.store(true, Ordering::Relaxed);
+    /// Lets shards use the layouts of this cluster version, and convert the rows that they have.
+    pub fn raise_cluster_version(&self, version: u32) {
+        self.0.cluster_version.fetch_max(version, Ordering::Relaxed);
     }
 
-    /// See [`Database::enable_tables`].
+    /// Returns whether shards store their rows in tables.
     pub(crate) fn are_tables_enabled(&self) -> bool {
-        self.0.are_tables_enabled.load(Ordering::Relaxed)
-    }
-
-    /// Lets shards store large tables of values in files, if [`DatabaseOptions::values`] says so.
-    /// Releases below [`VALUE_FILES_LEVEL`] cannot open such a shard.
-    pub fn enable_value_files(&self) {
-        self.0.are_value_files_enabled.store(true, Ordering::Relaxed);
+        self.0.cluster_version.load(Ordering::Relaxed) >= TABLES_LEVEL
     }
 
     /// Returns where large tables of values belong, or `None` while files are not enabled yet.
     pub(crate) fn value_backend(&self) -> Option<ValueBackend> {
-        let is_enabled = self.0.are_value_files_enabled.load(Ordering::Relaxed);
+        let is_enabled = self.0.cluster_version.load(Ordering::Relaxed) >= VALUE_FILES_LEVEL;
         Some(self.0.values).filter(|values| is_enabled || *values == ValueBackend::Sled)
     }
 

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use quorate_raft::{GroupId, Index, LogId, Membership, ReplicaId, Term};
 use quorate_storage::{
     Database, DatabaseOptions, RowKey, RowKind, SLED_VALUE_BYTES_MAX, ShardInit, ShardSpan,
-    ShardStore,
+    ShardStore, TABLES_LEVEL, VALUE_FILES_LEVEL,
 };
 
 #[test]
 fn the_file_becomes_short_after_its_values_have_moved_out() {
     let dir = tempfile::tempdir().unwrap();
-    let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
-    database.enable_tables();
+    let options = DatabaseOptions { cluster_version: TABLES_LEVEL, ..DatabaseOptions::default() };
+    let database = Database::open(dir.path(), options).unwrap();
     let init = ShardInit {
         group: GroupId(1),
         replica: ReplicaId(1),
@@ -35,7 +35,7 @@ fn the_file_becomes_short_after_its_values_have_moved_out() {
         let finished = store.freeze().unwrap().run().unwrap();
         store.finish(finished);
     }
-    database.enable_value_files();
+    database.raise_cluster_version(VALUE_FILES_LEVEL);
     while let Some(job) = store.freeze_to_compact() {
         store.finish(job.run().unwrap());
         store.gc_job().unwrap().run().unwrap();

@@ -15,7 +15,7 @@ use quorate_router::node_context::NodeContext;
 use quorate_state_machine::voters_of;
 use quorate_storage::{
     Database, DiskLevel, NodeRecords, OpenHandles, OrphanTree, RecoveredGroup, ShardInit,
-    ShardSpan, StorageError, TABLES_LEVEL, VALUE_FILES_LEVEL,
+    ShardSpan, StorageError, 
 };
 use tracing::{error, info};
 
@@ -94,12 +94,7 @@ impl ReplicaReconciler {
             return Ok(true);
         }
         crash_point(CrashPoint::MapStored);
-        if map.cluster_version >= TABLES_LEVEL {
-            self.database.enable_tables();
-        }
-        if map.cluster_version >= VALUE_FILES_LEVEL {
-            self.database.enable_value_files();
-        }
+        self.database.raise_cluster_version(map.cluster_version);
         self.child_builder.advance(map)?;
         let NodeContext { budget, engine, node, .. } = &*self.node_ctx;
         // Create children before removing parents: a local parent proves that its child never

@@ -179,6 +179,8 @@ fn open_all(
             LogStore::Sled => ValueBackend::Sled,
             LogStore::File => ValueBackend::File,
         },
+        // The reconciler raises it once the map is durable.
+        cluster_version: 0,
         on_fatal: exit_once_opened(&opened),
         ..DatabaseOptions::default()
     };

@@ -84,7 +84,6 @@ fn a_split_and_a_merge_restore_the_original_rows() {
     for online in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
-        database.enable_tables();
         let mut parent =
             ShardStore::create(&database, init(1, 0, u64::MAX), Arc::default()).unwrap();
         let rows = RowKind::ALL.iter().flat_map(|kind| shard.rows.of_kind(*kind));
@@ -116,7 +115,6 @@ fn append_to(store: &mut ShardStore, sequence: u64) -> Option<(u64, bool)> {
 fn an_append_is_applied_once_through_a_split_and_a_merge() {
     let dir = tempfile::tempdir().unwrap();
     let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
-    database.enable_tables();
     let whole = |group| ShardInit { span: lane_span(), ..init(group, 0, 0) };
     let part = |group, start, end| ShardInit {
         span: ShardSpan::ALL.within(KEYSPACE, start, end),

@@ -50,7 +50,6 @@ impl Replicated {
 
     pub fn owning(span: ShardSpan, dir: &Path) -> Self {
         let database = Database::open(dir, DatabaseOptions::default()).unwrap();
-        database.enable_tables();
         let init = ShardInit {
             group: GROUP,
             replica: ReplicaId(1),
@@ -67,7 +66,6 @@ impl Replicated {
         drop(store);
         drop(database);
         let database = Database::open(dir, DatabaseOptions::default()).unwrap();
-        database.enable_tables();
         let mut stores = ShardStore::open_all(&database, &budget()).unwrap();
         let store = stores.remove(&GROUP).unwrap().unwrap();
         Self { machine: machine_of(&store), store, database }

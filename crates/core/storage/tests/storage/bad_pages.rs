@@ -111,7 +111,6 @@ fn unreadable_leaves_among_garbage_cost_nothing() {
     const BLOCKS: u32 = 40;
     for bad in [2, 3, BLOCKS / 2, BLOCKS / 2 + 1, BLOCKS - 1] {
         let (dir, database) = rotten(|database| {
-            database.enable_tables();
             let mut store = create(database, 1, &budget());
             for index in 1..=2 {
                 let mut entry = store.begin(log_id(index), stamp(index));

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, Membership, NodeId, Replica, ReplicaId, Term};
 use quorate_storage::{
+    TABLES_LEVEL,
     Database, DatabaseOptions, DeltaBudget, HEAD_BYTES, RowKey, RowKind, ScanPin, ScanRange,
     ShardInit, ShardSpan, ShardStore, StorageError, row_hash,
 };
@@ -206,6 +207,12 @@ pub fn open_database(dir: &Path) -> Database {
 /// Like [`open_database`]. Small partitions make a few rows fill many tables.
 pub fn open_with_partitions(dir: &Path, partition_bytes: u64) -> Database {
     open_with(dir, &DatabaseOptions { partition_bytes, ..DatabaseOptions::default() })
+}
+
+/// Like [`open_with_partitions`], in a cluster that is too old for tables.
+pub fn open_with_versions(dir: &Path, partition_bytes: u64) -> Database {
+    let cluster_version = TABLES_LEVEL - 1;
+    open_with(dir, &DatabaseOptions { partition_bytes, cluster_version, ..Default::default() })
 }
 
 /// Like [`open_database`], with other options.

@@ -196,7 +196,6 @@ fn the_salvage_of_an_undamaged_database_equals_the_view_of_sled() {
 fn a_rebuild_writes_each_leaf_of_a_table_once() {
     let (dir, budget) = (tempdir().unwrap(), Arc::new(DeltaBudget::with_cache(1 << 30, 0)));
     let database = open_with(dir.path(), &DatabaseOptions::default());
-    database.enable_tables();
     let mut store = model::create(&database, 1, &budget);
     for index in 1..=8 {
         let mut entry = store.begin(model::log_id(index), model::stamp(index));

@@ -8,7 +8,7 @@ use crate::model::*;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_storage::{
-    CheckpointJob, Database, DeltaBudget, FinishedCheckpoint, Lookup, RowKey, RowKind, ScanPin,
+    VALUE_FILES_LEVEL, CheckpointJob, Database, DeltaBudget, FinishedCheckpoint, Lookup, RowKey, RowKind, ScanPin,
     ScanRange, ShardStore,
 };
 use tempfile::TempDir;
@@ -150,7 +150,7 @@ struct Node {
 impl Node {
     fn new(replica: u64) -> Node {
         let dir = tempfile::tempdir().unwrap();
-        let database = open_with_partitions(dir.path(), PARTITION_BYTES);
+        let database = open_with_versions(dir.path(), PARTITION_BYTES);
         // A small cache, so that rows are also read from the tree.
         let budget = Arc::new(DeltaBudget::with_cache(DELTA_BYTES, 64 << 10));
         let store = create(&database, replica, &budget);
@@ -162,11 +162,11 @@ impl Node {
         drop(store);
         drop(database);
         assert_eq!(budget.used(), 0, "the bytes of the deltas are returned");
-        let database = open_with_partitions(dir.path(), PARTITION_BYTES);
+        let database = open_with_versions(dir.path(), PARTITION_BYTES);
         // A node enables them only after it has opened its shards, or not at all if it is offline.
         let store = open(&database, &budget);
         if store.header().manifest.is_some() && store.applied().index.0.is_multiple_of(2) {
-            database.enable_tables();
+            database.raise_cluster_version(VALUE_FILES_LEVEL);
         }
         Node { dir, database, budget, store }
     }
@@ -211,8 +211,8 @@ impl Run {
                 assert_eq!(job.is_some(), due && !busy);
                 self.job = job.or(self.job);
             }
-            Step::EnableTables(true) => self.node.database.enable_tables(),
-            Step::EnableTables(false) => self.other.database.enable_tables(),
+            Step::EnableTables(true) => self.node.database.raise_cluster_version(VALUE_FILES_LEVEL),
+            Step::EnableTables(false) => self.other.database.raise_cluster_version(VALUE_FILES_LEVEL),
             Step::FreezeToCompact => self.job = self.node.store.freeze_to_compact().or(self.job),
             Step::Run => {
                 if let Some(job) = self.job.take() {

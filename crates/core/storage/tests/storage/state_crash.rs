@@ -21,7 +21,7 @@ use crate::model::*;
 use crate::support::at_each_point;
 use bytes::Bytes;
 use quorate_raft::SnapshotMeta;
-use quorate_storage::{Database, DeltaBudget, RowKey, RowKind, ShardStore, crash};
+use quorate_storage::{VALUE_FILES_LEVEL, Database, DeltaBudget, RowKey, RowKind, ShardStore, crash};
 
 /// The variable that gives a child its directory and its crash point.
 const CHILD: &str = "QUORATE_STATE_CRASH_CHILD";
@@ -53,8 +53,7 @@ impl Layout {
 
     fn enable(self, database: &Database) {
         if self == Layout::Tables {
-            database.enable_tables();
-            database.enable_value_files();
+            database.raise_cluster_version(VALUE_FILES_LEVEL);
         }
     }
 }
@@ -166,7 +165,7 @@ fn child(layout: Layout, dir: &Path, fatal: u64) {
     let model = workload();
     let (meta, chunks) = snapshot(&dir.join("donor"), &model);
     assert!(chunks.len() >= 3, "{} chunks", chunks.len());
-    let database = open_with_partitions(&dir.join("shard"), PARTITION_BYTES);
+    let database = open_with_versions(&dir.join("shard"), PARTITION_BYTES);
     let notes = File::create(dir.join("notes")).unwrap();
     let note = |index: u64| writeln!(&notes, "{index}").unwrap();
     crash::arm(fatal);
@@ -197,7 +196,7 @@ fn noted(dir: &Path) -> Option<u64> {
 /// Opens a child's directory and compares it with the model.
 fn inspect(layout: Layout, dir: &Path, model: &Model) -> Option<u64> {
     let noted = noted(dir);
-    let database = open_with_partitions(&dir.join("shard"), PARTITION_BYTES);
+    let database = open_with_versions(&dir.join("shard"), PARTITION_BYTES);
     let budget = Arc::new(DeltaBudget::default());
     let mut shards = ShardStore::open_all(&database, &budget).unwrap();
     let Some(shard) = shards.remove(&GROUP) else {
@@ -228,7 +227,7 @@ fn inspect(layout: Layout, dir: &Path, model: &Model) -> Option<u64> {
     assert_state(&store, half, model.at(half));
     drop(store);
     drop(database);
-    let database = open_with_partitions(&dir.join("shard"), PARTITION_BYTES);
+    let database = open_with_versions(&dir.join("shard"), PARTITION_BYTES);
     let mut store = open(&database, &budget);
     assert_state(&store, half, model.at(half));
     replay(&mut store, model, LAST);

@@ -1,6 +1,7 @@
 //! Corrupt rows, headers and snapshots produce an error for the affected shard only.
 
 use std::assert_matches;
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::model::*;
@@ -34,8 +35,17 @@ struct Fixture {
 
 /// A shard with a checkpoint, closed again.
 fn fixture() -> Fixture {
+    fixture_in(open_database)
+}
+
+/// The same in the layout before tables, where each row has entries of its own in the tree.
+fn row_versions() -> Fixture {
+    fixture_in(|dir| open_with_versions(dir, 8 << 20))
+}
+
+fn fixture_in(open: impl FnOnce(&Path) -> Database) -> Fixture {
     let dir = tempfile::tempdir().unwrap();
-    let database = open_database(dir.path());
+    let database = open(dir.path());
     // Without a cache every read goes to the tree.
     let budget = Arc::new(DeltaBudget::with_cache(1 << 20, 0));
     let mut model = Model::default();
@@ -78,8 +88,37 @@ fn assert_detected_by_all(store: &ShardStore) {
 }
 
 #[test]
+fn a_changed_lost_or_misplaced_leaf_is_never_read_as_a_wrong_or_absent_row() {
+    // Small partitions spread the rows over several tables.
+    let fixture = fixture_in(|dir| open_with_partitions(dir, 512));
+    let (tree, entries, rows) = (fixture.tree(), fixture.entries(), fixture.model.newest());
+    let mut partly_readable = 0;
+    for (at, (key, leaf)) in entries.iter().enumerate() {
+        let mut flipped = leaf.clone();
+        let bit = (at * 37) % (leaf.len() * 8);
+        flipped[bit / 8] ^= 1 << (bit % 8);
+        let neighbour = &entries[(at + 1) % entries.len()].1;
+        for damaged in [Some(&flipped), Some(neighbour), None] {
+            damaged.map_or_else(|| tree.remove(key), |bytes| tree.insert(key, bytes)).unwrap();
+            let store = fixture.open();
+            let reader = store.reader();
+            let reads = rows.iter().map(|(row, record)| {
+                reader.get(row).map(|found| assert_eq!(found.as_ref(), Some(record), "leaf {at}"))
+            });
+            let failed = reads.map(is_damaged).filter(|failed| *failed).count();
+            assert!(failed > 0, "no read met the damage of leaf {at}");
+            partly_readable += usize::from(failed < rows.len());
+            assert_detected_by_all(&store);
+            tree.insert(key, leaf).unwrap();
+        }
+    }
+    assert!(partly_readable > 0, "damage to one block of rows spares the others");
+    fixture.open().reader().scrub(|_| {}).unwrap();
+}
+
+#[test]
 fn a_flipped_bit_in_a_row_is_an_error_of_that_row() {
-    let fixture = fixture();
+    let fixture = row_versions();
     for (at, (key, value)) in fixture.entries().into_iter().enumerate() {
         let mut flipped = value.clone();
         let bit = (at * 37) % (value.len() * 8);
@@ -108,7 +147,7 @@ fn a_flipped_bit_in_a_row_is_an_error_of_that_row() {
 /// passes over it.
 #[test]
 fn a_row_of_an_unknown_kind_is_detected() {
-    let fixture = fixture();
+    let fixture = row_versions();
     let (mut key, mut value) = fixture.entries().swap_remove(0);
     for kind in [5, 9] {
         key[0] = kind;
@@ -132,7 +171,7 @@ fn a_row_of_an_unknown_kind_is_detected() {
 
 #[test]
 fn a_lost_piece_or_row_is_detected() {
-    let fixture = fixture();
+    let fixture = row_versions();
     for (key, value) in fixture.entries() {
         fixture.tree().remove(&key).unwrap();
         assert_detected_by_all(&fixture.open());
@@ -142,7 +181,7 @@ fn a_lost_piece_or_row_is_detected() {
 
 #[test]
 fn a_row_in_place_of_another_is_detected() {
-    let fixture = fixture();
+    let fixture = row_versions();
     let entries = fixture.entries();
     let (here, there) = (&entries[0], &entries[1]);
     fixture.tree().insert(&there.0, &here.1).unwrap();

@@ -33,7 +33,6 @@ impl Shard {
     fn new(kind: RowKind) -> Shard {
         let dir = tempfile::tempdir().unwrap();
         let database = open_with_partitions(dir.path(), 1 << 20);
-        database.enable_tables();
         let store = create(&database, 1, &Arc::default());
         let mut shard = Shard { store, kind, database, _dir: dir };
         shard.put(0..ROWS);

@@ -14,7 +14,7 @@ use quorate_raft::{Membership, NodeId, Replica, ReplicaId};
 use quorate_storage::{
     CheckpointJob, DeltaBudget, DeltaLevel, FinishedCheckpoint, Lookup, RECORD_BYTES_MAX,
     ROW_KEY_BYTES_MAX, RowKey, RowKind, SCAN_PINS_MAX, ScanRange, ShardReader, ShardStore,
-    StorageError,
+    StorageError, VALUE_FILES_LEVEL,
 };
 
 const ENTRIES: u64 = 3_000;
@@ -132,6 +132,11 @@ fn readers_see_one_state_each_during_entries_and_checkpoints() {
 #[test]
 fn readers_see_one_state_each_without_a_cache() {
     // The tree is read while it is cleaned.
+    run_beside_readers(0, 0);
+}
+
+#[test]
+fn readers_see_one_state_each_of_row_versions() {
     run_beside_readers(0, u64::MAX);
 }
 
@@ -143,7 +148,7 @@ fn readers_see_one_state_each_while_rows_are_converted_and_merged() {
 /// Enables tables after the entry `tables_from`.
 fn run_beside_readers(cache_bytes: u64, tables_from: u64) {
     let dir = tempfile::tempdir().unwrap();
-    let database = open_with_partitions(dir.path(), 8 << 10);
+    let database = open_with_versions(dir.path(), 8 << 10);
     let budget = Arc::new(DeltaBudget::with_cache(64 << 20, cache_bytes));
     let mut store = create(&database, 1, &budget);
     let reader = store.reader();
@@ -166,7 +171,7 @@ fn run_beside_readers(cache_bytes: u64, tables_from: u64) {
         });
         for index in 1..=ENTRIES {
             if index > tables_from {
-                database.enable_tables();
+                database.raise_cluster_version(VALUE_FILES_LEVEL);
             }
             apply_to_store(&mut store, index, &entry(index));
             if let Ok(done) = finished.try_recv() {
@@ -354,8 +359,8 @@ fn the_largest_rows_go_through_tree_and_snapshot() {
 /// Only the sender (0) or the receiver (1) has tables.
 fn send_the_largest_rows(with_tables: usize) {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let engines = dirs.each_ref().map(|dir| open_database(dir.path()));
-    engines[with_tables].enable_tables();
+    let engines = dirs.each_ref().map(|dir| open_with_versions(dir.path(), 8 << 20));
+    engines[with_tables].raise_cluster_version(VALUE_FILES_LEVEL);
     let budget = Arc::new(DeltaBudget::with_cache(64 << 20, 0));
     let [mut store, mut other] = [1, 2].map(|id| create(&engines[id as usize - 1], id, &budget));
     let mut model = Model::default();

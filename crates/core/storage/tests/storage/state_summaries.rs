@@ -21,7 +21,6 @@ fn head(store: &mut ShardStore) -> Option<Vec<u8>> {
 fn the_summary_follows_each_checkpoint_of_its_row() {
     let dir = tempfile::tempdir().unwrap();
     let (database, budget) = (open_database(dir.path()), Arc::default());
-    database.enable_tables();
     let (mut store, mut model) = (create(&database, 1, &budget), Model::default());
     // Each record, and how much of it is returned: all of one that has no summary.
     let steps = [

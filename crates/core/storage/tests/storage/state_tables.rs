@@ -1,12 +1,13 @@
 //! Tables: their format, the bounds that merges keep, conversion, damage, and splits.
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::{
-    Database, DeltaBudget, Destination, Lookup, ReshardCopy, RowKey, RowKind, ScanRange, ShardInit,
+    VALUE_FILES_LEVEL, Database, DeltaBudget, Destination, Lookup, ReshardCopy, RowKey, RowKind, ScanRange, ShardInit,
     ShardSpan, ShardStore,
 };
 
@@ -34,19 +35,21 @@ fn key(number: u32) -> RowKey {
 
 impl Shard {
     fn with_versions() -> Shard {
-        Shard::with_partitions(PARTITION_BYTES)
+        Shard::in_database(|dir| open_with_versions(dir, PARTITION_BYTES))
     }
 
     fn with_partitions(bytes: u64) -> Shard {
+        Shard::in_database(|dir| open_with_partitions(dir, bytes))
+    }
+
+    fn in_database(open: impl FnOnce(&Path) -> Database) -> Shard {
         let dir = tempfile::tempdir().unwrap();
-        let database = open_with_partitions(dir.path(), bytes);
+        let database = open(dir.path());
         Shard { store: create(&database, 1, &budget()), state: State::new(), database, _dir: dir }
     }
 
     fn new() -> Shard {
-        let shard = Shard::with_versions();
-        shard.database.enable_tables();
-        shard
+        Shard::with_partitions(PARTITION_BYTES)
     }
 
     /// Applies one entry that puts or deletes rows.
@@ -155,7 +158,6 @@ fn user_range(start: &[u8], end: Option<&[u8]>) -> ScanRange {
 #[test]
 fn counts_of_large_ranges_follow_writes_checkpoints_and_pins() {
     let mut shard = Shard::with_partitions(256 << 10);
-    shard.database.enable_tables();
     shard.write(0..8_192, Some(0));
     assert!(shard.check().len() > 2);
     for step in 0..12 {
@@ -180,7 +182,6 @@ fn counts_of_large_ranges_follow_writes_checkpoints_and_pins() {
 #[test]
 fn a_repeated_count_reads_only_the_ends_of_its_range_also_after_a_checkpoint() {
     let mut shard = Shard::with_partitions(1 << 20);
-    shard.database.enable_tables();
     shard.write(0..4_000, Some(0));
     let (reader, all) = (shard.store.reader(), user_range(b"", None));
     assert_eq!(reader.pin().unwrap().count(&all).unwrap(), 4_000);
@@ -218,7 +219,7 @@ fn versions_are_converted_in_bounded_steps_and_only_once_tables_are_enabled() {
     assert!(!compact(&mut shard.store));
     assert_eq!((shard.check().len(), shard.store.header().format()), (0, 1));
 
-    shard.database.enable_tables();
+    shard.database.raise_cluster_version(VALUE_FILES_LEVEL);
     let (pin, pinned) = (shard.store.reader().pin().unwrap(), shard.state.clone());
     assert!(compact(&mut shard.store));
     collect_garbage(&shard.store);
@@ -297,7 +298,7 @@ pub fn start_copy(
 fn a_split_under_writes_and_a_merge_fill_tables_and_leave_no_garbage() {
     let mut shard = Shard::with_versions();
     shard.write(0..1_000, Some(1));
-    shard.database.enable_tables();
+    shard.database.raise_cluster_version(VALUE_FILES_LEVEL);
     let halves: [(_, &[u8], &[u8]); 2] = [(8, b"", b"\x80"), (9, b"\x80", b"")];
     let mut split = start_copy(&shard.database, &[&shard.store], &halves);
     for step in 0..8 {

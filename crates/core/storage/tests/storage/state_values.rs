@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_raft::{Membership, NodeId, Replica, ReplicaId};
-use quorate_storage::{Database, DeltaBudget, ShardStore, row_hash};
+use quorate_storage::{DatabaseOptions, ValueBackend, Database, DeltaBudget, ShardStore, row_hash};
 
 use crate::layout::{assert_no_garbage, leaves};
 use crate::model::*;
+use crate::value_files::options;
 use crate::state_tables::start_copy;
 
 /// Nine values are enough for a partition of their own.
@@ -28,9 +29,17 @@ pub struct Shard {
 
 impl Shard {
     pub fn new(delta_bytes: u64) -> Shard {
+        Shard::with_options(delta_bytes, &options())
+    }
+
+    fn in_sled(delta_bytes: u64) -> Shard {
+        let in_sled = DatabaseOptions { values: ValueBackend::Sled, ..options() };
+        Shard::with_options(delta_bytes, &in_sled)
+    }
+
+    pub fn with_options(delta_bytes: u64, options: &DatabaseOptions) -> Shard {
         let dir = tempfile::tempdir().unwrap();
-        let database = open_with_partitions(dir.path(), PARTITION_BYTES);
-        database.enable_tables();
+        let database = open_with(dir.path(), options);
         let budget = Arc::new(DeltaBudget::with_cache(delta_bytes, 0));
         let store = create(&database, 1, &budget);
         Shard { store, model: Model::default(), budget, database, dir }
@@ -104,7 +113,7 @@ impl Shard {
 
 #[test]
 fn values_are_written_once_and_copied_only_to_free_more_than_that() {
-    let mut shard = Shard::new(1 << 30);
+    let mut shard = Shard::in_sled(1 << 30);
     let mut written = BTreeSet::new();
     for first in (0..240).step_by(20) {
         shard.put(first..first + 20);
@@ -161,14 +170,12 @@ fn each_frozen_layer_is_a_checkpoint_that_releases_its_memory() {
 
 #[test]
 fn a_split_that_overwrites_outpace_ends_and_counts_values_when_it_copies_them() {
-    split_and_merge(Shard::new(64 << 10));
+    split_and_merge(Shard::in_sled(64 << 10));
 }
 
 #[test]
 fn values_in_files_follow_their_keys_through_a_split_and_a_merge() {
-    let shard = Shard::new(64 << 10);
-    shard.database.enable_value_files();
-    split_and_merge(shard);
+    split_and_merge(Shard::new(64 << 10));
 }
 
 fn split_and_merge(mut shard: Shard) {

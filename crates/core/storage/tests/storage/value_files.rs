@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_storage::{
-    Database, DatabaseOptions, OrphanTree, ShardStore, Space, StorageError, ValueBackend,
+    VALUE_FILES_LEVEL, Database, DatabaseOptions, OrphanTree, ShardStore, Space, StorageError, ValueBackend,
 };
 
 use crate::layout::files;
@@ -22,7 +22,6 @@ pub fn options() -> DatabaseOptions {
 
 pub fn with_files(keys: std::ops::Range<u8>) -> Shard {
     let mut shard = Shard::new(1 << 30);
-    shard.database.enable_value_files();
     shard.put(keys);
     shard.settle();
     shard
@@ -36,8 +35,6 @@ pub fn reopen(shard: Shard, options: &DatabaseOptions) -> Result<Shard, StorageE
     let Shard { store, database, model, budget, dir } = shard;
     drop((store, database));
     let database = open_with(dir.path(), options);
-    database.enable_tables();
-    database.enable_value_files();
     let store = ShardStore::open_all(&database, &budget)?.remove(&GROUP).unwrap()?;
     Ok(Shard { store, database, model, budget, dir })
 }
@@ -71,7 +68,8 @@ fn only_large_tables_are_files_and_their_space_returns() {
 
 #[test]
 fn values_move_to_files_above_the_disk_reserve_and_back_to_sled() {
-    let mut shard = Shard::new(1 << 30);
+    let before_files = DatabaseOptions { cluster_version: VALUE_FILES_LEVEL - 1, ..options() };
+    let mut shard = Shard::with_options(1 << 30, &before_files);
     shard.put(0..200);
     assert_eq!(shard.settle().1, 200, "files are not enabled");
     let free = Arc::new(AtomicU64::new(300 * MIB));

@@ -21,7 +21,7 @@ use quorate_state_machine::{LogTime, Record, RowValue, row_destination, rows_of_
 use quorate_storage::{
     DataLoss, Database, DeltaBudget, NodeRecords, OrphanTree, RecordLog, ReshardCopy, RowKey,
     RowKind, Section, SectionKind, ShardInit, ShardSpan, ShardStore, Space, StorageError,
-    TABLES_LEVEL, VALUE_FILES_LEVEL, log_backend,
+    log_backend,
 };
 use quorate_util::pinned::Shown;
 
@@ -99,13 +99,8 @@ impl Recovery {
     /// Replaces what is damaged in a directory, and returns its database.
     fn repair(&self, node: NodeId, path: &Path) -> Result<Database, StorageError> {
         let database = self.survivors[&node.0].mend.apply(path)?;
+        database.raise_cluster_version(self.map.cluster_version);
         for salvaged in self.salvaged_on(node) {
-            if self.map.cluster_version >= TABLES_LEVEL {
-                database.enable_tables();
-            }
-            if self.map.cluster_version >= VALUE_FILES_LEVEL {
-                database.enable_value_files();
-            }
             if salvaged.loss.has_writes() && database.loss() != Some(DataLoss::Tail) {
                 // After a loss, a closing record no longer stands in for damaged older records.
                 // A further record makes the log independent of those.

@@ -112,7 +112,9 @@ impl Mend {
 
     fn open(&self, dir: &Path) -> Result<Database> {
         let (path, rebuild) = (dir.join("sled"), self.rebuilds);
-        guarded_open(|| Database::open(&path, DatabaseOptions { rebuild, ..Default::default() }))
+        // The recovery raises the version to that of the map which it has chosen.
+        let options = DatabaseOptions { rebuild, cluster_version: 0, ..Default::default() };
+        guarded_open(|| Database::open(&path, options))
             .map_err(|panic| StorageError::OpenPanicked { path, message: panic.message })?
     }
 

@@ -81,7 +81,6 @@ impl Node {
     fn new(id: u64, log: &Log, checkpoints: &[usize]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(dir.path(), DatabaseOptions::default()).unwrap();
-        database.enable_tables();
         let (replica, span) = (ReplicaId(id), ShardSpan::ALL);
         let membership = Membership::of_voters([Replica { id: replica, node: NodeId(id) }]);
         let init = ShardInit { group: GROUP, replica, membership, span, shard_epoch: 1 };
