@@ -8,7 +8,7 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The highest feature level that this binary can apply, as advertised in `Hello`. Commands of a
 /// level are proposed only after the cluster version has reached that level.
-pub const FEATURE_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL: u32 = 9;
 
 /// The feature level that introduces membership changes and replica moves.
 pub const SHAPE_LEVEL: u32 = 3;

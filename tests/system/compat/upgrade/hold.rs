@@ -10,7 +10,7 @@ use quorate_harness::ClientKind;
 use quorate_harness::workers::{LoadConfig, Workers};
 use quorate_harness::workload::Workload;
 use quorate_proto::v1::ClusterMap;
-use quorate_proto::version::FEATURE_LEVEL;
+use quorate_proto::version::{FEATURE_LEVEL, MAINTENANCE_LEVEL};
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::named::mixed_value;
 use quorate_tests::{Cluster, ClusterOptions, Exit, WatchedProcess};
@@ -44,7 +44,7 @@ async fn map_where(cluster: &Cluster, what: &str, is: impl Fn(&ClusterMap) -> bo
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_holds_the_cluster_version_until_it_restarts_without_the_setting() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
-    let old = FEATURE_LEVEL - 1;
+    let old = MAINTENANCE_LEVEL - 1;
     cluster.start_node(1);
     cluster.start_node_with(2, &[HOLD]);
     cluster.start_node_with(3, &["--feature-level", &old.to_string()]);
