@@ -24,10 +24,11 @@ fn declared(line: &str) -> Option<&str> {
     name.split(|c: char| !c.is_alphanumeric() && c != '_').next()
 }
 
-/// Whether the line is a `cfg` attribute that selects test builds.
+/// Whether the line is a `cfg` attribute that selects tests or debug builds.
 fn is_for_tests(line: &str) -> bool {
     let attribute = line.trim_start().strip_prefix("#[cfg(");
-    attribute.is_some_and(|rest| !rest.contains("not(") && rest.contains("test"))
+    let selects = |rest: &str| rest.contains("test") || rest.contains("debug_assertions");
+    attribute.is_some_and(|rest| !rest.contains("not(") && selects(rest))
 }
 
 /// Returns the identifiers on a line, except a function name that it declares.
@@ -97,6 +98,6 @@ fn the_search_for_callers_sees_them() {
         "neither a comment nor a namesake calls it"
     );
     assert!(found("x.b(1)").is_empty());
-    let gated = "#[cfg(feature = \"testing\")]\n#[must_use]\npub fn d() {}\npub fn e() {}\n";
+    let gated = "#[cfg(debug_assertions)]\n#[must_use]\npub fn d() {}\npub fn e() {}\n";
     assert_eq!(without_caller([&source(gated)], []), ["a.rs: e"], "test support needs no caller");
 }

@@ -1,4 +1,4 @@
-//! Enables the seeded bug named in the environment, in test builds, and logs how often it triggers.
+//! Enables the seeded bug named in the environment, in debug builds, and logs how often it triggers.
 
 use std::thread;
 use std::time::Duration;

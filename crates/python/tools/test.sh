@@ -22,7 +22,7 @@ PATH=$work/venv/bin:$PATH
 # One unoptimised build tests the git URL, makes the wheel and, with Clippy as its compiler, lints.
 RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings MATURIN_PEP517_ARGS="--profile dev" \
     pip wheel --no-cache-dir "git+file://$work/quorate.git#subdirectory=crates/python"
-pip install quorate-*-abi3-*.whl 'pytest==9.*' pytest-timeout mypy==1.18.2 grpcio-{tools,status} \
+pip install quorate-*-abi3-*.whl 'pytest==9.*' pytest-timeout mypy==2.5.0 grpcio-{tools,status} \
     gevent gunicorn
 
 stubtest quorate._native

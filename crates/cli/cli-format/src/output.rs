@@ -12,7 +12,7 @@ use crate::output::table::{Align, Column, Severity, Table};
 use crate::records::encoding;
 
 mod auth;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions))]
 mod captured;
 pub mod cluster;
 pub mod crdt;

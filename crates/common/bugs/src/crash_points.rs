@@ -64,10 +64,10 @@ pub enum CrashPoint {
 }
 
 /// Exits with code 99 if the directory in `SEEDED_CRASHES` has a file named after `step`, and
-/// removes that file. Does nothing without the `seeded` feature.
+/// removes that file. Does nothing in a release build.
 #[inline]
 pub fn crash_point(step: CrashPoint) {
-    if cfg!(feature = "seeded")
+    if cfg!(debug_assertions)
         && let Some(directory) = std::env::var_os("SEEDED_CRASHES")
         && std::fs::remove_file(std::path::Path::new(&directory).join(format!("{step:?}"))).is_ok()
     {
@@ -76,11 +76,11 @@ pub fn crash_point(step: CrashPoint) {
 }
 
 /// Returns whether the directory in `SEEDED_CRASHES` has a file named `Hold` followed by `command`,
-/// by which a test delays the proposal of such commands. Always false without the `seeded` feature.
+/// by which a test delays the proposal of such commands. Always false in a release build.
 #[inline]
 #[must_use]
 pub fn is_held(command: &str) -> bool {
-    cfg!(feature = "seeded")
+    cfg!(debug_assertions)
         && std::env::var_os("SEEDED_CRASHES").is_some_and(|directory| {
             std::path::Path::new(&directory).join(format!("Hold{command}")).exists()
         })

@@ -1,4 +1,4 @@
-//! Seeded bugs and crash points for test builds.
+//! Seeded bugs and crash points for debug builds.
 //!
 //! Enabling one deliberate bug at a time shows that the tests can detect it; see
 //! docs/internals/contributing.md#seeded-bugs. Each bug is declared and added by a patch in
@@ -11,13 +11,13 @@
 //! if entries > 0 && selected().is(Bug::AcknowledgesBeforeWriting) { … }
 //! ```
 //!
-//! Without the `seeded` feature, `Bugs` is zero-sized and no bug can be selected.
+//! In a release build, `Bugs` is zero-sized and no bug can be selected.
 
 mod crash_points;
 
-#[cfg(feature = "seeded")]
+#[cfg(debug_assertions)]
 use std::sync::atomic::{AtomicU64, Ordering};
-#[cfg(feature = "seeded")]
+#[cfg(debug_assertions)]
 use std::sync::{PoisonError, RwLock};
 
 pub use crash_points::{CrashPoint, crash_point, is_held};
@@ -27,7 +27,7 @@ macro_rules! bugs {
     ($($(#[doc = $description:literal])+ $bug:ident = $name:literal,)+) => {
         /// A seeded bug. At most one is enabled per run.
         #[cfg_attr(
-            any(test, feature = "seeded"),
+            any(test, debug_assertions),
             derive(Clone, Copy, Debug, PartialEq, Eq, Hash)
         )]
         pub enum Bug {
@@ -35,7 +35,7 @@ macro_rules! bugs {
         }
 
         /// The name, variant and description of every bug.
-        #[cfg(any(test, feature = "seeded"))]
+        #[cfg(any(test, debug_assertions))]
         const ALL: &[(&str, Bug, &str)] = &[$(($name, Bug::$bug, concat!($($description),+)),)+];
     };
 }
@@ -45,38 +45,38 @@ bugs! {
     Harmless = "harmless",
 }
 
-/// The environment variable that selects a bug; `None` without the `seeded` feature.
+/// The environment variable that selects a bug; `None` in a release build.
 pub const VARIABLE: Option<&str> =
-    if cfg!(feature = "seeded") { Some("QUORATE_SEEDED_BUG") } else { None };
+    if cfg!(debug_assertions) { Some("QUORATE_SEEDED_BUG") } else { None };
 
 /// The enabled bug, if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Bugs {
-    #[cfg(feature = "seeded")]
+    #[cfg(debug_assertions)]
     chosen: Option<Bug>,
 }
 
 /// The process-wide hit count. It is kept outside `Bugs`, so that hits do not affect equality.
-#[cfg(feature = "seeded")]
+#[cfg(debug_assertions)]
 static REACHED: AtomicU64 = AtomicU64::new(0);
 
-#[cfg(feature = "seeded")]
+#[cfg(debug_assertions)]
 static SELECTED: RwLock<Bugs> = RwLock::new(Bugs { chosen: None });
 
 /// Selects the bug of this process.
-#[cfg(feature = "seeded")]
+#[cfg(debug_assertions)]
 pub fn select(bugs: Bugs) {
     *SELECTED.write().unwrap_or_else(PoisonError::into_inner) = bugs;
 }
 
 /// Returns the bug of this process.
-#[cfg(feature = "seeded")]
+#[cfg(debug_assertions)]
 #[must_use]
 pub fn selected() -> Bugs {
     *SELECTED.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-#[cfg(feature = "seeded")]
+#[cfg(debug_assertions)]
 impl Bugs {
     /// Selects a bug by name.
     ///
@@ -119,30 +119,30 @@ impl Bugs {
     }
 }
 
-#[cfg(not(feature = "seeded"))]
+#[cfg(not(debug_assertions))]
 impl Bugs {
     /// Selects a bug by name.
     ///
     /// # Errors
-    /// Always fails without the `seeded` feature.
+    /// Always fails in a release build.
     pub fn named(name: &str) -> Result<Self, String> {
         Err(format!("there is no seeded bug {name}; this build has none"))
     }
 
-    /// Always 0 without the `seeded` feature.
+    /// Always 0 in a release build.
     #[must_use]
     pub fn reached() -> u64 {
         0
     }
 
-    /// Always `false` without the `seeded` feature.
+    /// Always `false` in a release build.
     #[inline(always)]
     #[must_use]
     pub fn is(self, _: Bug) -> bool {
         false
     }
 
-    /// Always `false` without the `seeded` feature; the condition is not evaluated.
+    /// Always `false` in a release build; the condition is not evaluated.
     #[inline(always)]
     #[must_use]
     pub fn when(self, _: Bug, _holds: impl FnOnce() -> bool) -> bool {
@@ -162,7 +162,7 @@ mod tests {
         assert_eq!(names.len(), ALL.len());
     }
 
-    #[cfg(feature = "seeded")]
+    #[cfg(debug_assertions)]
     #[test]
     fn a_name_chooses_one_bug_and_each_time_is_counted() {
         for (name, bug, _) in ALL {
@@ -178,7 +178,7 @@ mod tests {
         assert!(!Bugs::default().is(Bug::Harmless));
     }
 
-    #[cfg(feature = "seeded")]
+    #[cfg(debug_assertions)]
     #[test]
     fn the_selection_holds_for_every_thread() {
         assert_eq!(selected(), Bugs::default());
@@ -187,9 +187,9 @@ mod tests {
         assert_eq!(std::thread::spawn(selected).join().expect("it does not panic"), bugs);
     }
 
-    #[cfg(not(feature = "seeded"))]
+    #[cfg(not(debug_assertions))]
     #[test]
-    fn without_the_feature_there_is_no_bug() {
+    fn a_release_build_has_no_bug() {
         assert_eq!(size_of::<Bugs>(), 0);
         assert_eq!(VARIABLE, None);
         for (name, bug, _) in ALL {

@@ -32,11 +32,14 @@ pub mod panic_guard;
 mod replica;
 mod request;
 pub mod scrub;
-#[cfg(feature = "testing")]
+#[cfg(debug_assertions)]
 pub mod testing;
 mod work_timer;
 
 use quorate_raft::{Envelope, NodeId};
+// Only `testing` needs it, and Cargo cannot select dependencies by profile.
+#[cfg(not(debug_assertions))]
+use tempfile as _;
 
 pub use ack_policy::{AckPolicy, EarlyAck, EarlyAckBudget};
 pub use engine::create::{create_replicas, replica_init};

@@ -19,7 +19,7 @@ mod links;
 mod overview;
 mod remedies;
 mod summary;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(test, debug_assertions))]
 #[doc(hidden)]
 pub mod testing;
 mod tolerance;

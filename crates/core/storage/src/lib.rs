@@ -58,7 +58,7 @@ mod node_records;
 mod pieces;
 mod space;
 mod state;
-#[cfg(feature = "testing")]
+#[cfg(debug_assertions)]
 pub mod testing;
 
 pub use database::{

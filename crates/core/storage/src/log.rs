@@ -370,7 +370,7 @@ impl RecordLog {
     }
 
     /// Returns the bytes of all records from the head on.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.liveness.bytes()
@@ -410,14 +410,14 @@ impl RecordLog {
     }
 
     /// Returns the bytes of all live sections: the least that [`RecordLog::bytes`] can become.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
         self.liveness.live_bytes()
     }
 
     /// Returns the bytes of one replica's live sections.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     #[must_use]
     pub fn group_bytes(&self, group: GroupId, replica: ReplicaId) -> u64 {
         self.liveness.replica_bytes((group, replica))
@@ -425,7 +425,7 @@ impl RecordLog {
 
     /// Returns the live entries of a replica, as runs of indexes: one run, unless something is
     /// wrong.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     #[must_use]
     pub fn live_runs(&self, key: ReplicaKey) -> Vec<(Index, Index)> {
         self.liveness.live_runs(key)
@@ -438,7 +438,7 @@ impl RecordLog {
     }
 
     /// Returns the sequence of the first record that is still needed.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     #[must_use]
     pub fn head(&self) -> u64 {
         self.liveness.head()

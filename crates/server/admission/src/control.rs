@@ -290,7 +290,7 @@ impl ConcurrencyLimiter {
     }
 
     /// The number of requests in flight.
-    #[cfg(any(test, feature = "testing"))]
+    #[cfg(any(test, debug_assertions))]
     pub fn in_flight(&self) -> usize {
         let pools = self.pools.lock();
         pools.active.total.count + pools.parked.total.count + pools.queued.total.count

@@ -182,7 +182,7 @@ impl Lifecycle {
     }
 
     /// Locks the detail, which blocks a request that is about to be rejected.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     pub fn hold_detail(&self) -> parking_lot::MutexGuard<'_, String> {
         self.detail.lock()
     }

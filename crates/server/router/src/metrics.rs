@@ -115,7 +115,7 @@ impl ServiceMetrics {
     }
 
     /// Metrics that are not exported.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     #[must_use]
     pub fn unregistered() -> Self {
         Self::register(&mut Registry::default())

@@ -84,7 +84,7 @@ fn spawn_merge(
 }
 
 /// Merges scripted responses of remote shards.
-#[cfg(feature = "testing")]
+#[cfg(debug_assertions)]
 pub fn merge_scripted(
     node_ctx: &Arc<NodeContext>,
     context: &RequestContext,

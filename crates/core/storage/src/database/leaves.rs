@@ -119,7 +119,7 @@ impl Tree {
     ///
     /// # Errors
     /// A write error, which poisons the database.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     pub fn overwrite(&self, key: &[u8], value: &[u8]) -> Result<()> {
         self.charged(value.len(), || self.set(key, Some(value)))
     }

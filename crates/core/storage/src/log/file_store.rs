@@ -286,9 +286,9 @@ impl FileStore {
     }
 }
 
-/// Writes at `offset`. Test builds simulate torn writes with a crash point halfway through.
+/// Writes at `offset`. Debug builds simulate torn writes with a crash point halfway through.
 fn write_at(file: &File, bytes: &[u8], offset: u64) -> std::io::Result<()> {
-    if cfg!(feature = "testing") {
+    if cfg!(debug_assertions) {
         let (head, tail) = bytes.split_at(bytes.len() / 2);
         crash::point("file.write");
         file.write_all_at(head, offset)?;

@@ -140,7 +140,7 @@ impl LiveBytesIndex {
     }
 
     /// Returns the bytes of one replica's live sections.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     pub fn replica_bytes(&self, key: ReplicaKey) -> u64 {
         self.replicas.get(&key).map_or(0, |replica| replica.bytes)
     }
@@ -263,7 +263,7 @@ impl LiveBytesIndex {
     }
 
     /// Returns the live entries of a replica, as runs of indexes.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     pub fn live_runs(&self, key: ReplicaKey) -> Vec<(Index, Index)> {
         let mut runs: Vec<(Index, Index)> = Vec::new();
         for span in self.replicas.get(&key).into_iter().flat_map(|replica| &replica.spans) {

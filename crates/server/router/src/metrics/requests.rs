@@ -103,7 +103,7 @@ impl Requests {
     }
 
     /// The number of finished requests with this method and code and no read level.
-    #[cfg(feature = "testing")]
+    #[cfg(debug_assertions)]
     pub fn count(&self, method: Method, code: Code) -> u64 {
         let index = (method as usize * CODES + code as usize) * LEVEL_LABELS;
         self.counters[index].get().map_or(0, |counter| counter.get())

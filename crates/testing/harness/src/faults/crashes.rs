@@ -1,6 +1,6 @@
 //! Crashes at the steps of two-phase commit.
 //!
-//! A `kvnode` with the feature `seeded-bugs` exits at a step if it can remove a file of that name.
+//! A debug build of `kvnode` exits at a step if it can remove a file of that name.
 //! All nodes share one directory, so exactly one of them crashes.
 
 use std::fs;
@@ -74,7 +74,7 @@ impl Nemesis<'_> {
         fs::write(&trigger, "").map_err(|error| error.to_string())?;
         try_until(TRIGGER_TIMEOUT, || async { (!trigger.exists()).then_some(()) }).await;
         if fs::remove_file(&trigger).is_ok() {
-            return Err("no node reached the step; it needs the seeded-bugs feature".into());
+            return Err("no node reached the step; only a debug build has crash points".into());
         }
         let has_exited = |id: &u64| self.cluster.is_running(*id) && self.cluster.has_exited(*id);
         let victim =

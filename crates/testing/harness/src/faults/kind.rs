@@ -60,7 +60,7 @@ kinds! {
     /// Kills a node during startup.
     KillInStart "kill-in-start",
     /// Crashes a coordinator before any Prepare. Each crash needs a workload across shards, and a
-    /// --kvnode with the seeded-bugs feature.
+    /// debug build as --kvnode.
     CrashBegun "crash-begun",
     /// Crashes a coordinator when one shard is prepared.
     CrashPreparing "crash-preparing",

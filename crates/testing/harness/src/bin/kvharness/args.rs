@@ -360,7 +360,7 @@ impl RunArgs {
             if let Some(kind) = crash.filter(|_| self.faults.kinds != FaultKind::ALL) {
                 return Err(format!(
                     "{kind} needs --workload bank, list-append, watch, snapshot or lock, and a \
-                     --kvnode built with the seeded-bugs feature"
+                     debug build as --kvnode"
                 ));
             }
             faults.retain(|kind| kind.crash_point().is_none());
