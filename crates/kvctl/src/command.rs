@@ -51,7 +51,7 @@ mod lease;
 mod limits;
 mod load;
 pub mod lock;
-mod man;
+pub(crate) mod man;
 mod mirror;
 mod monitor;
 mod put;

@@ -6,6 +6,8 @@ mod groups;
 mod months;
 mod rephrase;
 mod synonyms;
+#[cfg(test)]
+mod tests;
 
 use std::ffi::OsString;
 

@@ -1,5 +1,7 @@
 //! The examples at the end of the help of everyday commands.
 
+use std::collections::HashMap;
+
 use clap::Command;
 use clap::builder::StyledStr;
 
@@ -8,13 +10,13 @@ const EXAMPLES: &str = include_str!("examples.txt");
 
 /// Adds the examples to all commands below `root`.
 pub fn with_examples(root: Command) -> Command {
-    root.mut_subcommands(|command| add(command, ""))
+    let scripts = EXAMPLES.split("\n==").filter_map(|section| section.split_once('\n')).collect();
+    root.mut_subcommands(|command| add(command, "", &scripts))
 }
 
-fn add(mut command: Command, parents: &str) -> Command {
+fn add(mut command: Command, parents: &str, scripts: &HashMap<&str, &str>) -> Command {
     let path = format!("{parents} {}", command.get_name());
-    let mut sections = EXAMPLES.split("\n==").filter_map(|section| section.split_once('\n'));
-    if let Some((_, script)) = sections.find(|(name, _)| *name == path) {
+    if let Some(script) = scripts.get(path.as_str()) {
         let after = |notes: Option<&StyledStr>| {
             let notes = notes.map(|notes| format!("{notes}\n\n")).unwrap_or_default();
             format!("{notes}Examples:\n{}", script.trim_end())
@@ -26,5 +28,5 @@ fn add(mut command: Command, parents: &str) -> Command {
         let short = after(command.get_after_help());
         command = command.after_help(short);
     }
-    command.mut_subcommands(|child| add(child, &path))
+    command.mut_subcommands(|child| add(child, &path, scripts))
 }

@@ -98,6 +98,7 @@ fn limits_are_one_value_or_that_of_each_node() {
 
 /// The resize hook of the Helm chart must not block the repair of a stopped cluster.
 #[test]
+#[ignore = "full tier"]
 fn an_optional_resize_succeeds_without_a_cluster_or_its_certificates() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = silent.local_addr().unwrap().to_string();

@@ -257,7 +257,7 @@ fn every_rule_of_the_exit_codes_holds() {
     let (next, untrue) = (Mutex::new(rules.iter()), Mutex::new(Vec::new()));
     // Most of the time they wait.
     std::thread::scope(|scope| {
-        for _ in 0..8 {
+        for _ in 0..32 {
             scope.spawn(|| {
                 loop {
                     let rule = next.lock().unwrap().next();

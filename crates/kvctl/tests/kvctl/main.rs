@@ -16,7 +16,6 @@ mod help;
 mod keys;
 mod keyspace_flag;
 mod placement;
-mod reference;
 mod retries;
 mod spellings;
 mod surprises;

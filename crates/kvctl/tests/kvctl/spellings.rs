@@ -2,46 +2,11 @@
 
 use quorate_fake_cluster::{Calls, FakeCluster, Step};
 
-use crate::help::{COMMANDS, help};
+use crate::help::help;
 use crate::{Called, call_with};
 
 fn run(fake: &FakeCluster, line: &str) -> Called {
     call_with(fake, &Vec::from_iter(line.split(' ')), b"loaded\t1\n")
-}
-
-#[test]
-fn every_noun_takes_the_same_verbs() {
-    let verbs = ["create add", "remove drop delete del rm", "list ls", "on enable", "off disable"];
-    for command in COMMANDS.iter().filter(|it| !it.starts_with("explain")) {
-        let Some((noun, verb)) = command.split_once(' ') else { continue };
-        if COMMANDS.contains(&format!("{noun}s")) {
-            assert!(COMMANDS.contains(&format!("{noun} list")), "{noun} has no list");
-        }
-        let same = verbs.iter().filter(|words| words.split(' ').any(|word| word == verb));
-        for word in same.flat_map(|words| words.split(' ')) {
-            assert_eq!(help(&format!("{noun} {word}"), "-h"), help(command, "-h"));
-        }
-    }
-}
-
-#[test]
-fn every_command_takes_the_same_options() {
-    for command in &*COMMANDS {
-        let text = help(command, "-h");
-        for (signs, options) in [
-            (["  [PREFIX]", "  <PREFIX>"], ["--prefix=a", "--start=a --end=b"]),
-            (["  --if-absent", "  --absent"], ["--if-absent", "--absent"]),
-            (["  --if-revision", "  --expect-rev"], ["--if-revision=1", "--expect-revision=1"]),
-        ] {
-            for option in options.iter().filter(|_| signs.iter().any(|it| text.contains(it))) {
-                assert_eq!(help(&format!("{command} {option}"), "-h"), text);
-            }
-        }
-        if text.contains("[OPTIONS] <FILE>") || text.contains("[OPTIONS] [FILE]") {
-            assert_eq!(help(&format!("{command} --file f"), "-h"), text);
-        }
-        assert_eq!(help(&format!("{command} --endpoint a"), "-h"), text);
-    }
 }
 
 #[test]

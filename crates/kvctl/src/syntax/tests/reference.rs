@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::help::{COMMANDS, own_help};
+use super::{COMMANDS, own_help};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/kvctl-reference.md");
 const HEAD: &str = "\
