@@ -10,9 +10,10 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Long waits poll less often, because each poll takes CPU time from the nodes.
-fn pause(started: Instant) -> Duration {
-    (started.elapsed() / 10).clamp(POLL_INTERVAL, 5 * POLL_INTERVAL)
+/// Long waits and slow polls are repeated less often, because each takes CPU time from the nodes.
+fn pause(started: Instant, polled: Instant) -> Duration {
+    let for_wait = (started.elapsed() / 10).clamp(POLL_INTERVAL, 5 * POLL_INTERVAL);
+    (4 * polled.elapsed()).clamp(for_wait, 10 * POLL_INTERVAL)
 }
 
 /// Calls `poll` until it returns a value.
@@ -23,11 +24,12 @@ pub fn until<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> Option<
     pressure::print_on_panic();
     let started = Instant::now();
     loop {
+        let polled = Instant::now();
         if let Some(found) = poll() {
             return found;
         }
         assert!(started.elapsed() < timeout, "timed out after {timeout:?} waiting until: {what}");
-        std::thread::sleep(pause(started));
+        std::thread::sleep(pause(started, polled));
     }
 }
 
@@ -52,11 +54,12 @@ pub async fn try_until<T, F: Future<Output = Option<T>>>(
     pressure::print_on_panic();
     let started = Instant::now();
     loop {
+        let polled = Instant::now();
         let found = poll().await;
         if found.is_some() || started.elapsed() >= timeout {
             return found;
         }
-        tokio::time::sleep(pause(started)).await;
+        tokio::time::sleep(pause(started, polled)).await;
     }
 }
 

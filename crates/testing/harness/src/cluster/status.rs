@@ -56,11 +56,13 @@ impl Cluster {
         let running = self.nodes.iter().filter(|node| node.process.is_some()).count();
         until_async("every shard has a leader, every node is ready", TIMEOUT, || async {
             let statuses = self.statuses().await;
-            let ready = statuses.values().filter(|status| status.ready).count();
+            if statuses.values().filter(|status| status.ready).count() < running {
+                return None;
+            }
             let (led, map) = (leaders(&statuses), self.map_of(&statuses).await?);
             let all_led = map.groups().all(|(group, _)| led.contains_key(&group));
             let all_created = map.all_shards().all(|it| it.state() != MapShardState::Creating);
-            (ready == running && all_led && all_created).then_some(())
+            (all_led && all_created).then_some(())
         })
         .await;
     }
