@@ -47,6 +47,7 @@ def connect(
     credentials: tuple[tuple[str, str] | None, str | None],
     log: Log,
 ) -> Call[Client]: ...
+
 @final
 class Call(Generic[_T]):
     def __class_getitem__(cls, key: Any) -> GenericAlias: ...

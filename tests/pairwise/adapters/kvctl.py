@@ -85,5 +85,6 @@ def send(it: Fixture) -> Response:
 
 def outcome(applied: bool, rows: list[Message]) -> Response:
     [row] = rows
-    reported = {name: row[name] for name in ("found", "number", "replayed") if name in row}
+    fields = ["found", "number", "replayed"]
+    reported = {name: row[name] for name in fields if name in row}
     return {"applied": applied, "ack": row["receipt"]["ack"], **reported}
