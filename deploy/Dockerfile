@@ -27,7 +27,7 @@ RUN set -e; \
     export RUSTFLAGS="-C target-feature=+crt-static" \
         CARGO_PROFILE_RELEASE_OPT_LEVEL="$OPT_LEVEL" CARGO_PROFILE_RELEASE_CODEGEN_UNITS="$CODEGEN_UNITS" \
         CARGO_INCREMENTAL=0 MALLOC_CONF=thp:always,metadata_thp:always; \
-    cargo build --profile "$PROFILE" --locked --target "$target" --bin kvnode --bin kvctl; \
+    cargo build --profile "$PROFILE" --locked --target "$target" -p quorate-kvnode -p quorate-kvctl; \
     mkdir -p /out/bin /out/data /out/secret /out/etc; \
     cp "target/$target/$PROFILE/kvnode" "target/$target/$PROFILE/kvctl" /out/bin/; \
     strip /out/bin/kvnode /out/bin/kvctl; \

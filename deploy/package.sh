@@ -39,7 +39,7 @@ command -v dpkg-shlibdeps >/dev/null || fail "dpkg-shlibdeps not found; install 
 
 if [ -z "$binaries" ]; then
     cargo build --locked --manifest-path "$top/Cargo.toml" --target-dir "$target" \
-        --profile "$profile" --bin kvnode --bin kvctl
+        --profile "$profile" -p quorate-kvnode -p quorate-kvctl
     binaries=$target/$profile
     [ "$profile" != dev ] || binaries=$target/debug
 fi

@@ -25,10 +25,10 @@ rm -rf "$out/counts"
 # An explicit --target keeps RUSTFLAGS away from build scripts and procedural macros.
 build() {
     RUSTFLAGS="${RUSTFLAGS:-} $1" \
-        cargo build --profile dist --locked --target "$host" --target-dir "$out" --bin kvnode
+        cargo build --profile dist --locked --target "$host" --target-dir "$out" -p quorate-kvnode
 }
 load() {
-    LLVM_PROFILE_FILE="$out/counts/%m.profraw" cargo run --profile dist --locked --bin kvbench -- \
+    LLVM_PROFILE_FILE="$out/counts/%m.profraw" cargo run --profile dist --locked --features full --bin kvbench -- \
         --kvnode "$kvnode" --without-etcd --rounds 1 --keys 20000 --warm-up 100ms --duration 2s "$@" >/dev/null
 }
 

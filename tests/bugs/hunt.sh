@@ -30,7 +30,7 @@ patched_copy() {
 
 run_cargo() {
     cargo "$1" --quiet --locked --manifest-path "$out/source/Cargo.toml" --target-dir "$out" \
-        --profile test --workspace "${targets[@]/#/--test=}" "${@:2}"
+        --profile full --workspace "${targets[@]/#/--test=}" "${@:2}"
 }
 
 case "$*" in
@@ -48,20 +48,20 @@ case "$*" in
 esac
 
 rm -rf "$out"
-trap 'rm -rf "$out/debug"' EXIT
+trap 'rm -rf "$out/full"' EXIT
 patched_copy Cargo.toml Cargo.lock LICENSE README.md crates deploy docs proto tests
 
-# Start from the libraries of the test build. The copies keep their modification times, so Cargo
+# Start from the libraries of the full tier's build. The copies keep their modification times, so Cargo
 # rebuilds only the patched crates and their dependents.
-mkdir "$out/debug"
-[ ! -d target/debug/build ] || env -C target/debug find build -type f \
+mkdir "$out/full"
+[ ! -d target/full/build ] || env -C target/full find build -type f \
     ! \( -path 'build/quorate-*' -executable ! -name 'build_script_*' \) \
-    -exec cp -a --parents -t "$out/debug" {} +
+    -exec cp -a --parents -t "$out/full" {} +
 
 if [ "$*" = --kvnode ]; then
-    # Built together with a test, kvnode gets the features of the test build, including `seeded`.
+    # Built together with the tests, kvnode shares their libraries.
     run_cargo build --bin kvnode
-    cp "$out/debug/kvnode" "$out/kvnode"
+    cp "$out/full/kvnode" "$out/kvnode"
 fi
 run_cargo test --no-fail-fast -- --ignored --nocapture bugs::seeded_bugs_are_caught |
     tee "$out/hunt.log"

@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use quorate_testkit::tier::sample;
+
 use crate::binaries::repository;
 
 /// If set to a name such as `interface-2`, the tests record the current interface under that name.
@@ -28,6 +30,15 @@ pub fn versions_since(first: u32) -> Vec<PathBuf> {
     let versions: Vec<PathBuf> = all.take_while(|path| path.is_dir()).collect();
     assert!(first as usize + versions.len() > LEVELS.len(), "a frozen version is missing");
     versions
+}
+
+/// As [`versions_since`], but only the oldest and the newest outside the full tier. Another test
+/// must open data of the versions between them.
+#[must_use]
+pub fn sample_since(first: u32) -> Vec<PathBuf> {
+    let all = versions_since(first);
+    let step = sample((all.len() - 1).max(1), 1);
+    all.into_iter().step_by(step).collect()
 }
 
 /// Returns the feature level of a frozen version.

@@ -16,3 +16,6 @@ pub use quorate_harness::{binaries, cluster, disks, logs, slow_disk};
 pub use quorate_testkit::{http, ports, process, slots, wait, watched};
 pub use wait::{until, until_async};
 pub use watched::WatchedProcess;
+
+// Only their features matter; see Cargo.toml.
+use {regex_syntax as _, serde as _};

@@ -202,7 +202,7 @@ async fn modes_and_the_quota_apply_to_every_method() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn limits_apply_to_every_method() {
     let cluster = start(1).await;
     let input = create_keyspaces(&cluster, "").await;
@@ -246,7 +246,7 @@ async fn limits_apply_to_every_method() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_method_responds_by_its_deadline_without_a_majority() {
     const DEADLINE: Duration = Duration::from_millis(200);
     let cluster = start(3).await;
@@ -277,7 +277,7 @@ async fn every_method_responds_by_its_deadline_without_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_revocation_ends_every_wait_for_other_clients() {
     let cluster = start(1).await;
     let input = create_keyspaces(&cluster, "").await;
@@ -303,7 +303,7 @@ async fn a_revocation_ends_every_wait_for_other_clients() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn no_read_that_waits_for_its_shard_is_served_after_a_revocation() {
     let cluster = start(3).await;
     let gateway = cluster.leader(0).await;

@@ -41,7 +41,16 @@ pub async fn assert_all_valid(plans: impl IntoIterator<Item = Plan>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+async fn registers_stay_linearizable_through_kills_and_partitions() {
+    let faults = vec![FaultKind::KillLeader, FaultKind::KillAll, FaultKind::PartitionLeader];
+    let plan = Plan { processes: 9, defaults: true, ..plan(Workload::Register, faults) };
+    if let Some(failure) = failure(plan).await {
+        panic!("{failure}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn transactions_and_counters_survive_partitions_and_resets() {
     for (workload, faults) in [
         (Workload::Append, vec![FaultKind::PartitionOne, FaultKind::KillLeader]),
@@ -54,7 +63,7 @@ async fn transactions_and_counters_survive_partitions_and_resets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_workload_and_every_fault_runs() {
     // The others are below, in the suites `kills` and `security`, and in the tests of kvharness.
     let mut kinds = FaultKind::ALL.to_vec();
@@ -81,7 +90,7 @@ async fn every_workload_and_every_fault_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_partitioner_and_ack_level_survives_failovers_and_resharding() {
     let faults =
         [FaultKind::KillLeader, FaultKind::PartitionLeader, FaultKind::Split, FaultKind::Merge];
@@ -99,7 +108,7 @@ async fn every_partitioner_and_ack_level_survives_failovers_and_resharding() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn crdts_stay_writable_in_partitions_and_survive_wipes_and_repair() {
     let runs = [
         (CrdtKind::Set, vec![FaultKind::Repair]),
@@ -110,14 +119,14 @@ async fn crdts_stay_writable_in_partitions_and_survive_wipes_and_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn recovered_shards_stay_correct_when_their_lost_nodes_return() {
     let plans = [Workload::Register, Workload::Bank].map(|it| plan(it, vec![FaultKind::Recover]));
     assert_all_valid(plans.map(|plan| Plan { processes: 12, ..plan })).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn crdts_lose_no_update_to_nodes_that_return_retired_or_rolled_back() {
     let runs = [(CrdtKind::Set, FaultKind::Recover), (CrdtKind::Bounded, FaultKind::Rollback)];
     let plans = runs.map(|(kind, fault)| plan(Workload::Crdt(kind), vec![fault]));
@@ -138,14 +147,14 @@ async fn assert_serves_through_gray_faults(plan: Plan) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn three_nodes_serve_both_apis_through_gray_faults() {
     let plan = Plan { keyspace: Some(Keyspace::ETCD), ..plan(Workload::Register, Vec::new()) };
     Box::pin(assert_serves_through_gray_faults(plan)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn five_nodes_serve_all_shards_through_gray_faults() {
     let plan = Plan { nodes: 5, shards: 8, ..plan(Workload::Bank, Vec::new()) };
     Box::pin(assert_serves_through_gray_faults(plan)).await;
@@ -157,13 +166,13 @@ fn with_crashes(workload: Workload, faults: Vec<FaultKind>) -> Plan {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn transfers_stay_atomic_when_their_coordinator_crashes_after_deciding() {
     assert_all_valid([with_crashes(Workload::Bank, vec![FaultKind::CrashDecided])]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_coordinator_can_crash_at_every_step() {
     let crashes = FaultKind::named("crash").expect("the crashes");
     let workloads = [Workload::Bank, Workload::ListAppend];
@@ -171,7 +180,7 @@ async fn a_coordinator_can_crash_at_every_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn transactions_across_shards_survive_failovers_wrong_clocks_and_resharding() {
     use FaultKind::{Clock, KillAll, Merge, PartitionLeader, PauseLeader, Split};
     let runs = [

@@ -1,7 +1,12 @@
 //! System tests, which run real processes. See docs/internals/contributing.md#testing.
 //!
-//! They form one binary, so that they are linked once and run concurrently.
+//! They form one binary, so that they are linked once and run concurrently. The scenarios of
+//! the full tier need the feature `full`.
 #![allow(clippy::unwrap_used, reason = "tests and their helpers fail by panicking")]
+#![cfg_attr(
+    not(feature = "full"),
+    allow(dead_code, unused_imports, reason = "the full tier uses them, and is linted")
+)]
 
 mod api;
 mod backup;

@@ -1,5 +1,7 @@
 //! The part of the suite in `tests/pairwise` that needs no cluster.
 
+#![cfg(feature = "full")]
+
 use std::process::Command;
 
 use quorate_tests::binaries::repository;

@@ -39,7 +39,7 @@ pub fn median<T: Copy + PartialOrd + std::fmt::Debug>(what: &str, mut samples: V
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_killed_leader_is_replaced_without_an_election_timeout() {
     if !begin() {
         return;
@@ -56,7 +56,7 @@ async fn a_killed_leader_is_replaced_without_an_election_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn changes_of_members_and_shards_pause_writes_only_briefly() {
     if !begin() {
         return;
@@ -68,7 +68,7 @@ async fn changes_of_members_and_shards_pause_writes_only_briefly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_user_at_ten_times_its_limit_gets_its_rate_and_stalls_no_other() {
     if !begin() {
         return;
@@ -86,7 +86,7 @@ async fn a_user_at_ten_times_its_limit_gets_its_rate_and_stalls_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn session_writes_keep_their_rate_through_every_node_whatever_one_clock_shows() {
     if !begin() {
         return;
@@ -100,7 +100,7 @@ async fn session_writes_keep_their_rate_through_every_node_whatever_one_clock_sh
 
 /// Only the test build has crash points, so this measures debug binaries.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_keys_of_a_dead_coordinator_are_free_after_one_failover() {
     slots::run_alone();
     recovery::assert_keys_are_freed(FAILOVER_MAX).await;

@@ -23,13 +23,15 @@ fn files_stay_readable() {
 
 #[test]
 fn nothing_is_ignored_or_left_to_do() {
-    const TIERS: [&str; 2] = [r#"#[ignore = "full tier"]"#, r#"#[ignore = "release tier"]"#];
+    const FULL_TIER: &str = r#"#[ignore = "full tier"]"#;
     let all: Vec<Source> = ["crates", "tests"].into_iter().flat_map(sources).collect();
     let others = all.iter().filter(|source| !source.path.starts_with("tests/tidy"));
     let mut found = hits(others.clone(), &["todo!", "unimplemented!", "dbg!"]);
     for source in others {
         for (line, number) in source.text.lines().map(str::trim).zip(1..) {
-            if line.starts_with("#[ignore") && !TIERS.contains(&line) {
+            // An ignored scenario would still be compiled, so those need the feature `full`.
+            let may_ignore = source.path.starts_with("crates/");
+            if line.starts_with("#[ignore") && !(may_ignore && line == FULL_TIER) {
                 found.push(format!("{}:{number}: {line}", source.path));
             }
         }

@@ -1,4 +1,4 @@
-//! Enables the seeded bug named in the environment, in debug builds, and logs how often it triggers.
+//! Enables the seeded bug named in the environment, in debug builds, and logs its hits.
 
 use std::thread;
 use std::time::Duration;

@@ -3,9 +3,6 @@
 use std::hash::{DefaultHasher, Hasher};
 use std::panic::catch_unwind;
 
-/// Changed inputs for each body.
-const DRAWN: usize = 1_000;
-
 /// Reads `tests/fuzz/corpus/NAME.txt`, which has a line of hexadecimal digits for each input.
 pub fn corpus(name: &str) -> Vec<Vec<u8>> {
     let (top, _) = env!("CARGO_MANIFEST_DIR").rsplit_once("/crates/").expect("a crate's directory");
@@ -22,6 +19,8 @@ pub fn replay(name: &str, body: fn(&[u8])) {
     assert!(!corpus.is_empty(), "inputs are missing");
 
     let seed = std::env::var("QUORATE_SEED");
+    // The full tier sets a fresh seed, with which more mutations are worth trying.
+    let mutations = if seed.is_ok() { 1_000 } else { 200 };
     let seed = seed.map_or(1, |seed| seed.parse().expect("QUORATE_SEED must be a u64"));
     let mut state = DefaultHasher::new();
     let mut below = |bound: usize| {
@@ -29,7 +28,7 @@ pub fn replay(name: &str, body: fn(&[u8])) {
         state.finish() as usize % bound
     };
     // A piece of one input gives way to a piece of another, or to one byte.
-    let drawn = (0..DRAWN).map(|_| {
+    let drawn = (0..mutations).map(|_| {
         let (mut input, other) =
             (corpus[below(corpus.len())].clone(), &corpus[below(corpus.len())]);
         let (at, from, length) = (below(input.len() + 1), below(other.len() + 1), below(8));

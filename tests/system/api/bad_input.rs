@@ -101,7 +101,7 @@ fn settings_that_cannot_be_used_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_directory_that_is_another_ones_is_refused_and_left_alone() {
     let mut cluster = Cluster::start(one_node(2)).await;
     let client = cluster.client();
@@ -200,7 +200,7 @@ fn crc_line(body: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_of_another_cluster_is_refused_by_both_sides() {
     let mut ours = Cluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await;
     // They have one secret, so that nothing but the cluster differs.
@@ -444,7 +444,7 @@ async fn meaningless(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn kvctl_ends_with_the_code_of_what_went_wrong() {
     let mut cluster = Cluster::start(one_node(4)).await;
     let ends = |output: &Output, expected: i32, part: &str| {
@@ -498,7 +498,7 @@ async fn kvctl_ends_with_the_code_of_what_went_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_burst_of_the_largest_values_ends_no_node_and_is_kept() {
     let cluster = Cluster::start(ClusterOptions { shards: 4, ..ClusterOptions::default() }).await;
     let client = cluster.client();

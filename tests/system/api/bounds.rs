@@ -64,7 +64,7 @@ pub async fn a_long_list_is_refused_before_it_is_decoded(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_batch_over_large_values_does_not_hold_them_all() {
     // The budget, and the allowance that the manual adds to it.
     const ALLOWED_MIB: u64 = 128 + 100;

@@ -1,6 +1,8 @@
 //! Bulk-loads files while leaders are killed or shards split. Every record must end up at its
 //! acknowledged revision.
 
+#![cfg(feature = "full")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{Read, Write};
@@ -32,7 +34,6 @@ const PREFIX: &str = "unicode/";
 const READS: usize = 512;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_real_file_survives_ten_killed_leaders_and_the_end_of_all_nodes() {
     if !met("bulk_load", Need::UnicodeData) {
         return;

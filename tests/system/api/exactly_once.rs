@@ -51,7 +51,7 @@ async fn leader_of(cluster: &Cluster, client: &Client, key: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn ten_thousand_increments_through_killed_leaders_add_up() {
     let mut cluster = Cluster::start(ClusterOptions::default()).await;
     let clients: Vec<Client> = (0..4).map(|_| patient(&cluster)).collect();
@@ -236,7 +236,7 @@ fn typed(command: &str) -> (Option<i32>, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_refusal_after_an_unknown_outcome_does_not_call_the_write_not_applied() {
     let cluster = Cluster::start(ClusterOptions::default()).await;
     let client = patient(&cluster);
@@ -330,7 +330,7 @@ async fn leader_alone(cluster: &Cluster, client: &Client) -> Alone {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn an_increment_with_a_false_condition_is_not_an_error() {
     let cluster = Cluster::start(ClusterOptions { shards: 1, ..ClusterOptions::default() }).await;
     let client = cluster.client();

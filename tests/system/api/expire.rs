@@ -23,6 +23,7 @@ async fn stored(client: &Client, key: &str) -> (String, Option<u64>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn kvctl_prints_the_time_that_remains() {
     let cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
     let remaining = || kvctl(&cluster, "ttl k", 0).trim().parse::<u64>().unwrap();
@@ -83,6 +84,7 @@ async fn kvctl_and_transactions_set_keep_and_remove_deadlines() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn writes_do_not_wait_for_a_backlog_of_expiries() {
     let cluster = Cluster::start(ClusterOptions::of(1, 2, &["--expiry-rate", "100"])).await;
     let (client, ttl) = (cluster.client(), Duration::from_secs(2));

@@ -54,7 +54,7 @@ fn counted(cluster: &Cluster) -> (f64, f64) {
 /// An open loop at three times what a closed loop reaches. Without shedding everything is done
 /// late, for callers who have left, and with retries several times.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn at_three_times_the_load_half_of_the_peak_is_reached_and_few_outcomes_are_unknown() {
     if !timing::begin() {
         return;
@@ -157,7 +157,7 @@ impl Drop for Starved {
 
 /// Clients may ask for far more than there is time for. The nodes still hear each other.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn nodes_that_cannot_serve_their_clients_keep_their_leaders() {
     if !met("nodes_that_cannot_serve_their_clients_keep_their_leaders", Need::ControlGroups) {
         return;
@@ -214,7 +214,7 @@ const SLOW_SYNC: Duration = Duration::from_millis(500);
 /// A vote takes two syncs there, which is longer than the election timeout in the settings: the
 /// first leader that is missed would begin elections that do not end.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn nodes_whose_disks_and_processors_are_slow_keep_their_leaders() {
     if !met("nodes_whose_disks_and_processors_are_slow_keep_their_leaders", Need::Fuse) {
         return;

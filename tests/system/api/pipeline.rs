@@ -1,5 +1,7 @@
 //! The Pipeline stream: ordering, leader failure, and a Python client.
 
+#![cfg(feature = "full")]
+
 use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -101,7 +103,6 @@ async fn increments(cluster: &Cluster, node: u64) -> BTreeMap<u64, Vec<i64>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn writes_keep_their_order_on_a_stream_to_any_node() {
     let cluster = Cluster::start(ClusterOptions::default()).await;
     let mut sums: BTreeMap<u64, i64> = BTreeMap::new();
@@ -199,7 +200,6 @@ async fn a_lost_leader_fails_single_operations_and_not_the_stream() {
 
 /// Through three killed leaders.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_python_client_applies_each_increment_once() {
     if !met("a_python_client_applies_each_increment_once", Need::PythonGrpc) {
         return;

@@ -1,5 +1,7 @@
 //! Request metrics count every client request exactly once, whatever its outcome.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -280,7 +282,6 @@ async fn each_call_is_counted_once_whatever_its_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn calls_to_a_node_that_has_not_started_are_counted() {
     let mut cluster = Cluster::prepare(ClusterOptions::default());
     cluster.start_node(1);

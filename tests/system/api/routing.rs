@@ -1,6 +1,8 @@
 //! Any node serves any key or reports the request's outcome. The clients are Python scripts that
 //! use only grpcio.
 
+#![cfg(feature = "full")]
+
 use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 
@@ -52,7 +54,6 @@ async fn run(name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_call_is_answered_at_every_level_by_every_node() {
     if met("every_call_is_answered_at_every_level_by_every_node", Need::PythonGrpc) {
         run("calls.py").await;
@@ -60,7 +61,6 @@ async fn every_call_is_answered_at_every_level_by_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_client_knows_what_came_of_its_calls_when_nodes_fail() {
     if met("a_client_knows_what_came_of_its_calls_when_nodes_fail", Need::PythonGrpc) {
         run("trouble.py").await;

@@ -1,5 +1,7 @@
 //! Smoke test: a cluster bootstraps, serves writes and reads, and survives a kill.
 
+#![cfg(feature = "full")]
+
 use quorate_proto::v1::ReadLevel;
 use quorate_tests::{Cluster, ClusterOptions, Exit};
 

@@ -122,7 +122,7 @@ async fn every_replica_and_read_level_agrees_on_expiry() {
 
 /// The TTL is longer than a clock report counts, so only pulses can keep the clocks known.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn keys_expire_while_all_shards_are_quiescent() {
     let cluster = Cluster::start(ClusterOptions::of(3, 1, &["--rest-after=200ms"])).await;
     let key = Expiring::put(&cluster.client(), "key", 13).await;
@@ -133,6 +133,7 @@ async fn keys_expire_while_all_shards_are_quiescent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn deadlines_survive_failovers_and_restarts() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let (client, leader) = (cluster.client(), cluster.leader(1).await);
@@ -158,7 +159,7 @@ async fn deadlines_survive_failovers_and_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn deadlines_follow_splits_and_merges() {
     let cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let client = cluster.client();
@@ -175,7 +176,7 @@ async fn deadlines_follow_splits_and_merges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn one_wrong_clock_expires_nothing_early() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let client = cluster.client();
@@ -202,7 +203,7 @@ async fn one_wrong_clock_expires_nothing_early() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_wrong_clock_of_a_shards_only_voter_expires_nothing_early() {
     let mut cluster = Cluster::start(ClusterOptions::of(6, 6, &["--replicas=1"])).await;
     let map = map_where(&cluster, "the first map", |_| true).await;
@@ -221,7 +222,7 @@ async fn the_wrong_clock_of_a_shards_only_voter_expires_nothing_early() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn log_time_a_year_ahead_expires_no_key_and_lifts_no_other_shard() {
     let (mut cluster, shards) = unreplicated(YEAR_MS).await;
     let [wrong, other] = shards.map(|shard| key_in(shard, 3, "key"));
@@ -242,7 +243,7 @@ async fn log_time_a_year_ahead_expires_no_key_and_lifts_no_other_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_token_orders_writes_under_skew() {
     let (cluster, shards) = unreplicated(1_500).await;
     let [fast, slow] = shards.map(|shard| key_in(shard, 3, "key"));

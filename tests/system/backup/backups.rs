@@ -93,7 +93,7 @@ async fn a_default_cluster_is_backed_up_and_restored_without_any_setup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn increments_keep_their_selection_and_fall_back_to_full_backups() {
     let cluster = small_cluster().await;
     let (at, client) = (location(&cluster), cluster.client());
@@ -196,7 +196,7 @@ pub async fn bad_input_is_explained_and_changes_nothing(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_chain_follows_new_dropped_recreated_and_altered_keyspaces() {
     let (old, new) = two_clusters().await;
     let at = location(&old);
@@ -245,6 +245,7 @@ async fn a_chain_follows_new_dropped_recreated_and_altered_keyspaces() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_continuous_backup_survives_outages_and_its_chains_overlap() {
     let (mut old, new) = two_clusters().await;
     let at = location(&old);
@@ -296,7 +297,7 @@ async fn a_continuous_backup_survives_outages_and_its_chains_overlap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_slow_backup_shows_progress_and_has_the_writes_made_meanwhile() {
     let (old, new) = two_clusters().await;
     let (at, client) = (location(&old), old.client());
@@ -321,7 +322,7 @@ async fn a_slow_backup_shows_progress_and_has_the_writes_made_meanwhile() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_backup_right_suffices_to_back_up_but_not_to_restore() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 2, &[]));
     cluster.secure();
@@ -349,7 +350,7 @@ async fn the_backup_right_suffices_to_back_up_but_not_to_restore() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_standby_is_backed_up_at_a_checkpoint_or_with_a_warning() {
     let (source, standby) = two_clusters().await;
     let at = location(&standby);
@@ -376,7 +377,7 @@ async fn a_standby_is_backed_up_at_a_checkpoint_or_with_a_warning() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_scheduled_increment_replaces_an_old_chain_without_a_gap() {
     let cluster = small_cluster().await;
     let at = location(&cluster);

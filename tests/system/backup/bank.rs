@@ -2,6 +2,8 @@
 //!
 //! `QUORATE_SEED` chooses the transfers, faults and times. `QUORATE_ROUNDS` lengthens the run.
 
+#![cfg(feature = "full")]
+
 use std::fs;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -206,13 +208,11 @@ fn kill_backup(cluster: &Cluster, location: &str, flags: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_restore_is_a_state_that_the_bank_had() {
     check_backups(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_restore_of_an_encrypted_backup_is_a_state_that_the_bank_had() {
     check_backups(true).await;
 }
@@ -309,7 +309,6 @@ async fn revert_under_kills(cluster: &mut Cluster, target: &str, rng: &mut StdRn
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_revert_ends_at_a_state_that_the_bank_had() {
     let rng = &mut StdRng::seed_from_u64(seed());
     let mut cluster = Cluster::start(ClusterOptions::of(3, 3, &[])).await;

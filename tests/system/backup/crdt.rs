@@ -1,5 +1,7 @@
 //! CRDT keyspaces in backups.
 
+#![cfg(feature = "full")]
+
 use futures::TryStreamExt;
 use quorate_client::Client;
 use quorate_proto::v1::backup_client::BackupClient;
@@ -92,7 +94,6 @@ async fn every_type_is_restored_and_can_be_updated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn modes_exclude_updates_and_a_restore_also_reads() {
     let cluster = small_cluster().await;
     create(&cluster, "k", "--type counter").await;
@@ -128,7 +129,6 @@ async fn modes_exclude_updates_and_a_restore_also_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn an_update_behind_a_partition_makes_exports_inexact_and_prevents_a_restore() {
     let cluster = start(3, &[]).await;
     create(&cluster, "k", "--type counter").await;
@@ -154,7 +154,6 @@ async fn an_update_behind_a_partition_makes_exports_inexact_and_prevents_a_resto
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_without_a_replica_streams_one_state_of_a_large_shard() {
     const KEYS: usize = 600;
     let mut cluster = Cluster::start(ClusterOptions::of(4, 1, &[])).await;

@@ -70,7 +70,7 @@ async fn only_the_private_key_reveals_keys_values_and_users() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_new_key_starts_a_chain_and_a_deleted_chain_is_missed() {
     let (old, new) = two_clusters().await;
     let (at, [first, identity]) = (location(&old), key_flags(&old, "first"));

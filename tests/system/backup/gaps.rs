@@ -1,5 +1,7 @@
 //! Gaps in backups and mirrors: those that are avoided, and how the others are named.
 
+#![cfg(feature = "full")]
+
 use quorate_client::Client;
 use quorate_proto::v1::{
     BackupGap, HoldRequest, MirrorOmission, MirrorOmissions, Reason, RecordMirrorRequest,
@@ -42,7 +44,6 @@ async fn wait_compacted(client: &Client, time: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_hold_exceeds_the_default_limit_but_not_an_explicit_one() {
     let cluster = Cluster::start(ClusterOptions::of(1, 1, &["--default-retention=1h"])).await;
     let (client, at) = (cluster.client(), location(&cluster));
@@ -66,7 +67,6 @@ async fn a_hold_exceeds_the_default_limit_but_not_an_explicit_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_hold_gives_way_before_the_disks_of_a_majority_are_full() {
     if !met("a_hold_gives_way", Need::LoopMount) {
         return;
@@ -91,7 +91,6 @@ async fn a_hold_gives_way_before_the_disks_of_a_majority_are_full() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_busy_keyspace_has_its_gap_alone() {
     let cluster = small_cluster().await;
     let (cache, at) = (cluster.client().keyspace("cache"), location(&cluster));
@@ -122,7 +121,6 @@ async fn a_busy_keyspace_has_its_gap_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_deleted_chain_is_a_gap_but_neither_a_revert_nor_a_full_backup_is() {
     let cluster = small_cluster().await;
     let (client, at) = (cluster.client(), location(&cluster));
@@ -143,7 +141,6 @@ async fn a_deleted_chain_is_a_gap_but_neither_a_revert_nor_a_full_backup_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_chains_of_both_sides_continue_through_a_switchover() {
     let (a, b) = two_clusters().await;
     let back_up = |it| kvctl_json(it, &format!("backup create {} --incremental", location(it)));
@@ -165,7 +162,6 @@ async fn the_chains_of_both_sides_continue_through_a_switchover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn both_sides_name_what_a_mirror_leaves_out() {
     let (mut source, standby) = two_clusters().await;
     kvctl(&source, "node label 1 region=east");
@@ -195,7 +191,6 @@ async fn both_sides_name_what_a_mirror_leaves_out() {
 
 /// An older replica would drop the new fields of the map and of trims, and so diverge.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn gaps_demands_and_larger_holds_wait_for_cluster_version_6() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
     cluster.start_node_with(1, &["--feature-level", "5"]);

@@ -33,6 +33,7 @@ fn last_cut(cluster: &Cluster, location: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn an_interrupted_backup_leaves_no_hold_and_a_restore_can_be_abandoned() {
     let (old, new) = two_clusters().await;
     let at = location(&old);
@@ -61,7 +62,7 @@ async fn an_interrupted_backup_leaves_no_hold_and_a_restore_can_be_abandoned() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_backup_can_be_killed_at_every_step() {
     let cluster = small_cluster().await;
     let client = cluster.client();
@@ -101,7 +102,7 @@ async fn a_backup_can_be_killed_at_every_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_restore_can_be_killed_at_every_step() {
     let old = small_cluster().await;
     let at = location(&old);
@@ -142,7 +143,7 @@ async fn a_restore_can_be_killed_at_every_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_delayed_restore_overwrites_nothing() {
     let (old, new) = two_clusters().await;
     let restore = format!("backup restore {}", location(&old));
@@ -169,7 +170,7 @@ async fn a_delayed_restore_overwrites_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_backup_outlasts_a_dropped_keyspace_and_a_stalled_strict_cut() {
     let cluster = small_cluster().await;
     let create = format!("backup create {} --incremental -o json", location(&cluster));
@@ -191,7 +192,7 @@ async fn a_backup_outlasts_a_dropped_keyspace_and_a_stalled_strict_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_keyspace_that_a_restore_creates_never_serves_before_it() {
     let cluster = small_cluster().await;
     kvctl(&cluster, "put k 7");

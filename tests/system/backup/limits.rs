@@ -1,5 +1,7 @@
 //! What a cluster has accepted can be restored, and a dry run predicts refusals.
 
+#![cfg(feature = "full")]
+
 use quorate_proto::limits::{KEY_BYTES_MAX, VALUE_BYTES_CEILING};
 use quorate_proto::v1::{Grant, Right};
 use quorate_tests::cluster::Certificates;
@@ -10,7 +12,6 @@ use super::support::{assert_same, command, kvctl, small_cluster, spawn};
 use crate::security::start_with;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_largest_row_of_any_cluster_is_restored_and_mirrored_on_default_settings() {
     let options = ClusterOptions::of(1, 1, &["--max-value-size", "1984KiB"]);
     let (old, new) = tokio::join!(Cluster::start(options), small_cluster());
@@ -28,7 +29,6 @@ async fn the_largest_row_of_any_cluster_is_restored_and_mirrored_on_default_sett
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_dry_run_needs_the_permissions_of_the_restore() {
     let cluster = start_with(ClusterOptions::of(1, 1, &[])).await;
     cluster.enable_auth().await;

@@ -99,7 +99,7 @@ async fn a_read_only_keyspace_refuses_writes_and_replays_earlier_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_restoring_keyspace_serves_nothing_until_it_is_active() {
     let cluster = small_cluster().await;
     kvctl(&cluster, "keyspace alter default --retention 10m", 0);
@@ -177,19 +177,19 @@ async fn check_final_cuts(nodes: u64, rounds: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_first_read_only_cut_has_exactly_the_acknowledged_writes() {
     check_final_cuts(1, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_first_read_only_cut_is_final_on_three_nodes() {
     check_final_cuts(3, 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn expiry_pauses_without_log_entries() {
     let cluster = small_cluster().await;
     kvctl(&cluster, "keyspace create clock --shards 1", 0);

@@ -1,5 +1,7 @@
 //! Reads of the past give the state of that time, or are refused.
 
+#![cfg(feature = "full")]
+
 use quorate_tests::{Cluster, ClusterOptions};
 
 use super::backups::{assert_mentions, location, time};
@@ -23,7 +25,6 @@ fn assert_unknown(cluster: &Cluster, key: &str, at: &str, cause: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_times_of_imports_do_not_pass_for_those_of_the_writes() {
     let (east, west) = two_clusters().await;
     let [from_east, from_west] = [&east, &west].map(|it| format!("--from {}", it.endpoints()));
@@ -75,7 +76,6 @@ async fn a_revert_to_before_a_keyspace_existed_needs_consent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_new_partition_does_not_answer_for_a_dropped_keyspace() {
     let cluster = small_cluster().await;
     let create = "keyspace create app --retention 1h --partition list --list";
@@ -86,7 +86,6 @@ async fn a_new_partition_does_not_answer_for_a_dropped_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_recovered_cluster_does_not_answer_for_the_times_that_it_lost() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let kept = script(&cluster, "keyspace create app --etcd; -k app put a 1; -k app cut");

@@ -56,7 +56,7 @@ async fn a_wrong_delete_is_undone_beside_the_live_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_kind_of_keyspace_is_restored_into_smaller_and_larger_clusters() {
     let three = || Cluster::start(ClusterOptions::of(3, 3, &[]));
     let (old, small) = tokio::join!(three(), small_cluster());
@@ -102,7 +102,7 @@ async fn every_kind_of_keyspace_is_restored_into_smaller_and_larger_clusters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_largest_keys_and_values_are_restored() {
     let cluster = small_cluster().await;
     let (at, client) = (location(&cluster), cluster.client());
@@ -118,7 +118,7 @@ async fn the_largest_keys_and_values_are_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn leased_keys_are_named_and_passed_deadlines_are_counted() {
     let cluster = small_cluster().await;
     let (at, client) = (location(&cluster), cluster.client());
@@ -151,7 +151,7 @@ async fn leased_keys_are_named_and_passed_deadlines_are_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_restore_checks_everything_before_it_changes_anything() {
     let (old, new) = two_clusters().await;
     let at = location(&old);
@@ -211,7 +211,7 @@ async fn page(cluster: &Cluster, page_token: Bytes) -> Result<Bytes, tonic::Stat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn nothing_goes_back_and_old_tokens_are_refused() {
     let mut cluster = small_cluster().await;
     let at = location(&cluster);

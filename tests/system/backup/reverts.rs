@@ -59,6 +59,7 @@ async fn a_key_a_prefix_and_a_keyspace_are_reverted_and_that_is_undone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn keys_that_change_meanwhile_survive_a_revert_and_its_repetition() {
     let cluster = recording_cluster().await;
     let cut = script(&cluster, "put k1 old; put k2 old; put k3 old; put k4 old; cut");
@@ -80,7 +81,7 @@ async fn keys_that_change_meanwhile_survive_a_revert_and_its_repetition() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn leases_are_skipped_and_deadlines_are_kept() {
     let cluster = recording_cluster().await;
     let client = cluster.client();
@@ -104,7 +105,7 @@ async fn leases_are_skipped_and_deadlines_are_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_backup_reverts_a_keyspace_without_history() {
     let (cluster, other) = two_clusters().await;
     let at = location(&cluster);
@@ -129,7 +130,7 @@ async fn a_backup_reverts_a_keyspace_without_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_revert_finishes_although_it_exceeds_the_history() {
     let cluster = small_cluster().await;
     let (client, at) = (cluster.client(), location(&cluster));
@@ -143,7 +144,7 @@ async fn a_revert_finishes_although_it_exceeds_the_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn what_cannot_be_reverted_is_refused() {
     let cluster = recording_cluster().await;
     kvctl(&cluster, "keyspace create votes --type counter --shards 1");

@@ -1,5 +1,7 @@
 //! Raising a keyspace's `min_revision` renews its shards at a higher index.
 
+#![cfg(feature = "full")]
+
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -52,7 +54,6 @@ async fn put(cluster: &Cluster, keyspace: &str, key: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_partitioner_is_raised_while_a_node_is_down() {
     // Without repairs, the node must recover all replicas that it has missed.
     let mut cluster = start(3, 1, &["--repair-after=0ms"]).await;
@@ -107,7 +108,6 @@ async fn every_partitioner_is_raised_while_a_node_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn many_empty_shards_are_raised_together() {
     let cluster = Cluster::start(ClusterOptions::of(3, 64, &[])).await;
     kvctl(&cluster, "balance off", 0);
@@ -121,7 +121,6 @@ async fn many_empty_shards_are_raised_together() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_raise_survives_killing_all_nodes_at_each_step() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 4, &[]));
     use_seeded(&mut cluster);
@@ -153,7 +152,6 @@ async fn a_raise_survives_killing_all_nodes_at_each_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_raise_coexists_with_writes_splits_merges_moves_and_read_replicas() {
     let cluster = start(5, 4, &["--move-rate=1MiB"]).await;
     let client = cluster.client();
@@ -191,7 +189,6 @@ async fn a_raise_coexists_with_writes_splits_merges_moves_and_read_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn released_clients_follow_a_raise() {
     let cluster = start(1, 1, &[]).await;
     for (version, round) in frozen::releases_to_run(1).into_iter().zip(0..) {

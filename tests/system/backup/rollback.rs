@@ -68,7 +68,7 @@ async fn positions(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn only_the_positions_after_the_copy_are_refused() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     kvctl(&cluster, "keyspace alter default --retention 1h");
@@ -109,6 +109,7 @@ async fn only_the_positions_after_the_copy_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_chain_continues_after_a_restart_but_not_after_a_rollback() {
     let mut cluster = small_cluster().await;
     let at = location(&cluster);
@@ -128,7 +129,7 @@ async fn a_chain_continues_after_a_restart_but_not_after_a_rollback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_causal_session_notices_a_lost_seal() {
     let mut cluster = small_cluster().await;
     kvctl(&cluster, "keyspace create votes --type counter --shards 1");
@@ -156,7 +157,7 @@ pub async fn until_mirrored(source: &Client, standby: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_mirror_repairs_a_rollback_of_the_standby_and_stops_at_one_of_the_source() {
     let (mut source, mut standby) = two_clusters().await;
     let run = format!("mirror run --from {}", source.endpoints());

@@ -1,5 +1,7 @@
 //! Backups in MinIO, an S3-compatible server that each test starts on loopback.
 
+#![cfg(feature = "full")]
+
 use std::fs;
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -143,7 +145,6 @@ async fn add_increments(archive: &Archive, name: &str, count: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_long_chain_is_restored_and_pruned_over_tls() {
     if !needs::met("a_long_chain_is_restored_and_pruned_over_tls", Need::Minio) {
         return;
@@ -182,7 +183,6 @@ async fn a_long_chain_is_restored_and_pruned_over_tls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn an_upload_outlasts_a_crash_of_the_store() {
     if !needs::met("an_upload_outlasts_a_crash_of_the_store", Need::Minio) {
         return;
@@ -218,7 +218,6 @@ async fn an_upload_outlasts_a_crash_of_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn an_encrypted_continuous_backup_outlasts_its_credentials() {
     if !needs::met("an_encrypted_continuous_backup_outlasts_its_credentials", Need::Minio) {
         return;

@@ -71,7 +71,7 @@ async fn a_second_recovery_continues_from_a_kept_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn an_offline_recovery_keeps_copies_and_continues_from_them() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let value = "v".repeat(4_096);

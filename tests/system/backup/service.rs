@@ -1,5 +1,7 @@
 //! The Backup service, called without a client library.
 
+#![cfg(feature = "full")]
+
 mod access;
 mod calls;
 
@@ -33,7 +35,6 @@ async fn wait_for_gauge(cluster: &Cluster, name: &str, holds: impl Fn(Option<f64
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_hold_makes_keyspaces_record_until_it_expires() {
     let cluster = small_cluster().await;
     let (node, client, both) = (Caller(cluster.channel(1)), cluster.client(), ["default", "a"]);
@@ -85,7 +86,6 @@ async fn a_hold_makes_keyspaces_record_until_it_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_new_mode_epoch_fences_checkpoints() {
     let cluster = small_cluster().await;
     let node = Caller(cluster.channel(1));
@@ -136,7 +136,6 @@ async fn a_new_mode_epoch_fences_checkpoints() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn only_an_empty_keyspace_starts_to_accept_imports() {
     let cluster = small_cluster().await;
     let (node, client) = (Caller(cluster.channel(1)), cluster.client());
@@ -195,7 +194,6 @@ async fn only_an_empty_keyspace_starts_to_accept_imports() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_node_serves_through_resharding_and_the_loss_of_the_meta_leader() {
     let mut cluster = Cluster::start(ClusterOptions::of(5, 2, &[])).await;
     let (first, both) = (Caller(cluster.channel(1)), ["default", "a"]);
@@ -233,7 +231,6 @@ async fn every_node_serves_through_resharding_and_the_loss_of_the_meta_leader() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn nothing_is_offered_before_the_last_node_is_upgraded() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
     cluster.start_node_with(3, &["--feature-level", &AUTH_LEVEL.to_string()]);

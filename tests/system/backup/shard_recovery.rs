@@ -1,5 +1,7 @@
 //! `kvctl shard recover`, with writes that only the lost nodes have.
 
+#![cfg(feature = "full")]
+
 use quorate_client::api::{ReadLevel, Reason};
 use quorate_proto::etcdserverpb::WatchCreateRequest;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
@@ -126,7 +128,6 @@ async fn a_shard_continues_from_its_survivor_and_clients_notice_the_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_kind_of_shard_is_recovered() {
     let mut cluster = start().await;
     for command in [
@@ -180,7 +181,6 @@ async fn every_kind_of_shard_is_recovered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn backups_and_mirrors_notice_a_recovery() {
     let (mut cluster, other) = tokio::join!(start(), small_cluster());
     kvctl(&other, "keyspace create inbound --shards 1");
@@ -217,7 +217,6 @@ async fn backups_and_mirrors_notice_a_recovery() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_promotion_exceeds_a_recovery_that_its_mirror_never_saw() {
     let (mut cluster, other) = tokio::join!(start(), small_cluster());
     let at = location(&cluster);
@@ -242,7 +241,6 @@ async fn a_promotion_exceeds_a_recovery_that_its_mirror_never_saw() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_recovery_waits_for_cluster_version_6() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
     cluster.start_node_with(1, &["--feature-level", "5"]);

@@ -1,5 +1,7 @@
 //! The copying that backups and mirrors share, and `kvctl keyspace mode`.
 
+#![cfg(feature = "full")]
+
 use std::assert_matches;
 use std::time::{Duration, SystemTime};
 
@@ -71,7 +73,6 @@ async fn copy_while_writing(client: Client, mut disturb: impl AsyncFnMut(usize))
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
 async fn a_copy_is_exact_or_names_its_gap() {
     let nodes = small_cluster().await;
     copy_while_writing(nodes.client(), async |_| {}).boxed_local().await;
@@ -94,7 +95,6 @@ async fn a_copy_is_exact_or_names_its_gap() {
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
 async fn a_copy_outlasts_kills_and_a_window_gives_up() {
     let mut nodes = quorate_tests::Cluster::start(ClusterOptions::of(3, 2, &[])).await;
     let client = nodes.client();
@@ -119,7 +119,6 @@ async fn a_copy_outlasts_kills_and_a_window_gives_up() {
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
 async fn a_frozen_node_does_not_delay_the_map() {
     slots::run_alone();
     let nodes = quorate_tests::Cluster::start(ClusterOptions::of(3, 1, &[])).await;
@@ -137,7 +136,6 @@ async fn a_frozen_node_does_not_delay_the_map() {
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
 async fn lost_messages_are_repeated_without_fencing_a_rival() {
     let nodes = small_cluster().await;
     let stepper = Stepper::new(&["CreateKeyspace", "SetMode"]);
@@ -172,7 +170,6 @@ async fn lost_messages_are_repeated_without_fencing_a_rival() {
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
 async fn kvctl_shows_modes_and_leaves_only_the_safe_ones() {
     let nodes = small_cluster().await;
     let cluster = Cluster::new(nodes.client());

@@ -1,5 +1,7 @@
 //! Users and roles move to a new cluster through an export or a backup.
 
+#![cfg(feature = "full")]
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -34,7 +36,6 @@ fn says(cluster: &Cluster, user: &str, line: &str, code: i32, words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_new_cluster_accepts_the_credentials_of_a_lost_one() {
     let (mut old, new) = tokio::join!(audited_cluster(), audited_cluster());
     let mut grants = owns("a/");
@@ -107,7 +108,6 @@ async fn a_new_cluster_accepts_the_credentials_of_a_lost_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_largest_state_fits_beside_the_user_who_imports_it() {
     let (old, new) = tokio::join!(audited_cluster(), start_with(ClusterOptions::of(3, 1, &[])));
     old.add_user("ada", vec![Grant::of(Right::Write)]).await;
@@ -143,7 +143,6 @@ async fn the_largest_state_fits_beside_the_user_who_imports_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_backup_restores_users_and_an_import_prunes_the_others() {
     let (old, new) = tokio::join!(audited_cluster(), audited_cluster());
     old.add_user("ada", vec![Grant::of(Right::Backup)]).await;

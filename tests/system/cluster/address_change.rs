@@ -50,7 +50,7 @@ async fn each_node_in_turn_is_found_at_its_new_address() {
 /// Each node comes back where another one was: at an old address a member answers, and not the one
 /// that is looked for. Two of the nodes are outside of group 0.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn seven_nodes_that_all_changed_places_find_each_other() {
     const SHARDS: u32 = 4;
     let mut cluster = Cluster::start(ClusterOptions::of(7, SHARDS, &[])).await;
@@ -68,7 +68,7 @@ async fn seven_nodes_that_all_changed_places_find_each_other() {
 
 /// Nodes with the same numbers, but of another cluster, have taken the places.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn nodes_that_all_moved_do_not_mix_with_a_cluster_at_their_old_addresses() {
     let mut ours = Cluster::start(ClusterOptions::of(3, 2, &[])).await;
     let client = ours.client();

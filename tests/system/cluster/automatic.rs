@@ -1,5 +1,7 @@
 //! The moves, splits and merges that a cluster starts by itself.
 
+#![cfg(feature = "full")]
+
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
@@ -40,7 +42,6 @@ fn served(cluster: &Cluster) -> Vec<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn added_nodes_take_their_share_of_the_requests() {
     let mut cluster = start(3, 8, &[]).await;
     let client = cluster.client();
@@ -72,7 +73,6 @@ async fn added_nodes_take_their_share_of_the_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_drained_queue_merges_under_its_watch_and_its_writers() {
     let cluster = start(4, 1, &["--shard-split-bytes=256KiB"]).await;
     kvctl(&cluster, "keyspace create jobs --partition range --split-at m --retention 1h", 0);
@@ -113,7 +113,6 @@ async fn a_drained_queue_merges_under_its_watch_and_its_writers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn replicas_leave_a_disk_before_it_reaches_its_reserve() {
     if !met("replicas_leave_a_disk", Need::LoopMount) {
         return;

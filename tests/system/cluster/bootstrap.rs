@@ -22,7 +22,7 @@ fn wait_logged(cluster: &Cluster, id: u64, sentence: &str) {
     });
 }
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_wiped_directory_has_no_vote_and_two_of_three_form_no_second_cluster() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &[])).await;
     fill(&cluster.client(), "kept", 30).await;
@@ -85,7 +85,7 @@ async fn a_wiped_directory_has_no_vote_and_two_of_three_form_no_second_cluster()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn formation_waits_for_the_last_node_and_for_equal_flags() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 2, &[]));
     cluster.start_node(1);
@@ -182,6 +182,7 @@ fn entries(directory: &Path) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn five_nodes_with_five_replicas_lose_two_and_go_on() {
     let mut cluster = Cluster::start(ClusterOptions::of(5, 2, &["--replicas", "5"])).await;
     fill(&cluster.client(), "five", 20).await;
@@ -203,7 +204,7 @@ async fn five_nodes_with_five_replicas_lose_two_and_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn of_seven_nodes_two_are_outside_group_0_and_serve_all_the_same() {
     const SHARDS: u32 = 4;
     let mut cluster = Cluster::start(ClusterOptions::of(7, SHARDS, &[])).await;
@@ -250,7 +251,7 @@ async fn of_seven_nodes_two_are_outside_group_0_and_serve_all_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_member_whose_storage_is_gone_stays_up_and_says_why() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &[])).await;
     fill(&cluster.client(), "stay", 20).await;

@@ -1,5 +1,7 @@
 //! The rates at which splits copy their rows.
 
+#![cfg(feature = "full")]
+
 use std::time::Instant;
 
 use quorate_tests::{Cluster, ClusterOptions, Exit};
@@ -20,7 +22,6 @@ async fn filled(shards: u32, mib: u32) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_splits_of_a_node_share_the_move_rate() {
     const MIB: u32 = 12;
     let (cluster, begun) = (filled(4, MIB).await, Instant::now());
@@ -32,7 +33,6 @@ async fn the_splits_of_a_node_share_the_move_rate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_shard_far_above_its_limit_is_split_faster_than_the_move_rate() {
     const MIB: u32 = 48;
     let mut cluster = filled(1, MIB).await;

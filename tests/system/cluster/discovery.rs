@@ -18,6 +18,17 @@ use tokio::net::{TcpListener, TcpStream};
 use self::hosts::{ALL, Hosts};
 
 #[test]
+fn named_nodes_found_a_cluster_in_any_order() {
+    let mut hosts = Hosts::with_tls("node-@");
+    hosts.start("cba");
+    hosts.wait_caught_up("abc");
+    hosts.wait_members("a1 b2 c3");
+    hosts.kvctl("put key value", 0);
+    assert_eq!(hosts.kvctl("get key", 0).trim_end(), "value");
+}
+
+#[test]
+#[cfg(feature = "full")]
 fn named_nodes_join_idle_after_a_resize_and_return_under_new_ids() {
     let mut hosts = Hosts::with_tls("node-@");
     hosts.start("ecba");
@@ -61,7 +72,7 @@ fn named_nodes_join_idle_after_a_resize_and_return_under_new_ids() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn an_empty_node_replaces_itself_only_if_asked_to_and_if_the_data_survives() {
     let mut hosts = Hosts::with_tls("shared");
     hosts.start("a");
@@ -113,7 +124,7 @@ fn an_empty_node_replaces_itself_only_if_asked_to_and_if_the_data_survives() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn wiped_founders_found_nothing_while_an_unlisted_member_reaches_one_of_them() {
     let mut hosts = Hosts::new();
     hosts.start("abcd");
@@ -131,7 +142,7 @@ fn wiped_founders_found_nothing_while_an_unlisted_member_reaches_one_of_them() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn the_last_listed_member_returns_empty_and_then_all_addresses_change() {
     let mut hosts = Hosts::new();
     hosts.flags += "--auto-replace";
@@ -158,7 +169,7 @@ fn the_last_listed_member_returns_empty_and_then_all_addresses_change() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn a_new_node_waits_for_missing_copies_also_after_a_restart() {
     let mut hosts = Hosts::new();
     hosts.start("abc");
@@ -194,7 +205,7 @@ fn a_new_node_waits_for_missing_copies_also_after_a_restart() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn a_founder_must_be_reachable_at_its_advertised_address() {
     let mut hosts = Hosts::new();
     hosts.start("ab");
@@ -206,7 +217,7 @@ fn a_founder_must_be_reachable_at_its_advertised_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn clients_get_past_a_node_without_an_id_behind_their_address() {
     let mut hosts = Hosts::new();
     hosts.cut('d', "abc");
@@ -277,7 +288,7 @@ fn run_schedule(seed: u64) {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn no_order_of_starts_wipes_and_partitions_founds_two_clusters() {
     let first = seed();
     thread::scope(|scope| {

@@ -1,5 +1,7 @@
 //! Name resolution with a hung DNS server, in a private network namespace.
 
+#![cfg(feature = "full")]
+
 use std::net::UdpSocket;
 use std::path::Path;
 use std::process::Command;
@@ -54,7 +56,6 @@ fn serve_names(hangs: &AtomicBool) {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn a_name_server_that_hangs_holds_up_no_read() {
     if env::var_os(INSIDE).is_some() {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -72,7 +73,6 @@ fn a_name_server_that_hangs_holds_up_no_read() {
         .arg(&servers)
         .arg(env::current_exe().expect("this program"))
         .args(["--exact", "cluster::dns::a_name_server_that_hangs_holds_up_no_read", "--nocapture"])
-        .arg("--include-ignored")
         .env(INSIDE, "1")
         .output()
         .expect("it starts again");

@@ -185,6 +185,7 @@ async fn assert_no_request_fails(nodes: u64, fault: Fault) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn every_node_serves_every_api_across_a_cut_link() {
     let mut scenario = Scenario::start(3, Fault::CutLink).await;
     scenario.wait_until_served().await;
@@ -192,6 +193,7 @@ async fn every_node_serves_every_api_across_a_cut_link() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn every_node_serves_every_api_without_new_connections() {
     Scenario::start(3, Fault::NoNewConnections).await.wait_until_served().await;
 }
@@ -199,7 +201,7 @@ async fn every_node_serves_every_api_without_new_connections() {
 macro_rules! no_request_fails {
     ($($name:ident: $nodes:literal, $fault:expr;)+) => {$(
         #[tokio::test(flavor = "multi_thread")]
-        #[ignore = "full tier"]
+#[cfg(feature = "full")]
         async fn $name() {
             Box::pin(assert_no_request_fails($nodes, $fault)).await;
         }

@@ -66,7 +66,7 @@ async fn a_cut_link_causes_no_repair_but_a_killed_node_does() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn nodes_with_tls_spread_departures_restarts_and_epochs() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(4, 1, &[]));
     cluster.secure();
@@ -84,7 +84,7 @@ async fn nodes_with_tls_spread_departures_restarts_and_epochs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn repair_needs_no_gossip_until_every_node_is_upgraded() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(4, 4, &["--repair-after=2s"]));
     cluster.start_node_with(4, &["--feature-level", "4"]);
@@ -100,7 +100,7 @@ async fn repair_needs_no_gossip_until_every_node_is_upgraded() {
 
 /// A paused node closes no connection, and no request wakes the shards.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn quiescent_shards_replace_a_leader_that_falls_silent() {
     const SHARDS: u32 = 24;
     let cluster = Cluster::start(ClusterOptions::of(3, SHARDS, &["--quiesce-after=1s"])).await;

@@ -4,6 +4,8 @@
 //!
 //! Where the labs drop and reorder packets, these tests vary link delays and reset connections.
 
+#![cfg(feature = "full")]
+
 mod kvraft;
 mod rsm;
 mod shard_moves;

@@ -96,7 +96,7 @@ async fn leaders_leave_both_ends_of_a_silent_link() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn quiescent_leaders_of_five_nodes_leave_a_one_way_cut_and_return() {
     let cluster = with_proxies(ClusterOptions::of(5, SHARDS, &["--quiesce-after=1s"])).await;
     for (from, to) in [(1, 4), (3, 2)] {
@@ -109,7 +109,7 @@ async fn quiescent_leaders_of_five_nodes_leave_a_one_way_cut_and_return() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_flapping_link_moves_each_leader_once_and_no_pinned_one() {
     let cluster = with_proxies(ClusterOptions::of(3, SHARDS, &[])).await;
     kvctl(&cluster, "node label 2 role=lead", 0);
@@ -128,7 +128,7 @@ async fn a_flapping_link_moves_each_leader_once_and_no_pinned_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn leaders_leave_an_idle_slow_disk_stay_away_and_return() {
     if !met("leaders_leave_an_idle_slow_disk_stay_away_and_return", Need::Fuse) {
         return;
@@ -161,7 +161,7 @@ async fn leaders_leave_an_idle_slow_disk_stay_away_and_return() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn no_leader_moves_when_all_disks_are_slow() {
     if !met("no_leader_moves_when_all_disks_are_slow", Need::Fuse) {
         return;
@@ -178,7 +178,7 @@ async fn no_leader_moves_when_all_disks_are_slow() {
 
 /// An election on slow disks takes a random time, so this one never ends.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn requests_wait_longer_for_a_leader_while_syncs_are_slow() {
     if !met("requests_wait_longer_for_a_leader_while_syncs_are_slow", Need::Fuse) {
         return;

@@ -1,6 +1,8 @@
 //! Manual leadership transfer through every node and to every replica, including pinning and
 //! rejected requests.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeSet;
 use std::process::Output;
 use std::sync::Arc;
@@ -133,7 +135,6 @@ fn said(output: &Output) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn what_cannot_lead_is_refused_and_the_leader_leads_on() {
     let cluster = Cluster::start(options(4, 2)).await;
     let client = cluster.client();
@@ -212,7 +213,6 @@ async fn what_cannot_lead_is_refused_and_the_leader_leads_on() {
 const SHARDS: u32 = 9;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_leadership_that_was_asked_for_stays_and_others_go_home() {
     let mut cluster = Cluster::start(options(3, SHARDS)).await;
     let (mut home, mut homesick) = (0, BTreeSet::new());

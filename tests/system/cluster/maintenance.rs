@@ -54,7 +54,7 @@ async fn one_of_three_nodes_at_a_time_gives_up_its_leaders() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_stop_for_longer_than_the_repair_delay_copies_nothing() {
     let mut cluster = start(4, 8, &["--repair-after=1s"]).await;
     // Every copy is a new replica, and so takes an id.
@@ -78,7 +78,7 @@ async fn a_stop_for_longer_than_the_repair_delay_copies_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_repair_begins_when_the_maintenance_expires() {
     let mut cluster = start(4, 4, &["--repair-after=1s"]).await;
     balanced(&cluster).await;
@@ -90,7 +90,7 @@ async fn the_repair_begins_when_the_maintenance_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_second_failure_ends_the_wait() {
     let mut cluster = start(6, 1, &["--repair-after=0ms"]).await;
     kvctl(&cluster, "cluster set replicas 5", 0);

@@ -1,5 +1,7 @@
 //! Large clusters. CI runs these tests alone, because they starve others.
 
+#![cfg(feature = "full")]
+
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -75,7 +77,6 @@ fn sockets(pid: u32) -> f64 {
 
 /// `QUORATE_NODES` overrides the size, and `QUORATE_NODE_FLAGS` adds flags.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn many_nodes_form_one_cluster() {
     slots::run_alone();
     let size = std::env::var("QUORATE_NODES").map_or(50, |it| it.parse().expect("a number"));
@@ -112,7 +113,6 @@ async fn many_nodes_form_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn many_nodes_survive_partitions_and_membership_faults() {
     slots::run_alone();
     use FaultKind::{

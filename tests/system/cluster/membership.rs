@@ -130,7 +130,7 @@ fn plain_client(cluster: &Cluster) -> impl Future<Output = (Duration, usize, usi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn three_nodes_become_five_and_three_again_under_load() {
     let (gap, failed, all) = grow_and_shrink_under_load().await;
     // These detect a stall on a busy machine. The suite `timing` has the real bounds.
@@ -181,7 +181,7 @@ pub async fn grow_and_shrink_under_load() -> (Duration, usize, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn each_founder_loses_its_disk_in_turn() {
     let mut cluster = start(3, 2, &[]).await;
     // The second time node 1 finds no founder's directory any more.
@@ -222,7 +222,7 @@ async fn a_silent_node_is_repaired_and_cleans_up_when_it_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_with_an_old_map_makes_a_majority_with_one_that_it_never_knew() {
     let mut cluster = start(3, 2, &[]).await;
     cluster.kill(3);
@@ -237,7 +237,7 @@ async fn a_node_with_an_old_map_makes_a_majority_with_one_that_it_never_knew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn one_node_grows_only_when_it_could_not_found_a_second_cluster() {
     let mut cluster = start(1, 2, &[]).await;
     let second = cluster.add_node();
@@ -257,6 +257,7 @@ async fn one_node_grows_only_when_it_could_not_found_a_second_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn the_number_of_replicas_changes_also_while_a_node_is_dead() {
     let mut cluster = start(5, 3, &[]).await;
     let has =
@@ -275,7 +276,7 @@ async fn the_number_of_replicas_changes_also_while_a_node_is_dead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn what_the_cluster_could_not_bear_is_refused_in_a_sentence() {
     let mut cluster = start(3, 2, &[]).await;
     says(&cluster, "node decommission 3", 5, "nodes for 2 of their 3 replicas");
@@ -309,7 +310,7 @@ async fn what_the_cluster_could_not_bear_is_refused_in_a_sentence() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn labels_pin_leaders_and_replicas_to_zones() {
     let cluster = start(4, 4, &[]).await;
     for command in ["1 zone=a", "2 zone=b", "3 zone=c", "4 zone=d"] {
@@ -340,7 +341,7 @@ fn copies_slowly(cluster: &Cluster, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_slow_move_shows_its_progress_and_is_cancelled() {
     let mut cluster = start(3, 1, &["--memory=128MiB", "--move-rate=1MiB"]).await;
     let client = cluster.client();
@@ -371,7 +372,7 @@ async fn a_slow_move_shows_its_progress_and_is_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn many_small_replicas_with_recent_writes_share_the_move_rate() {
     const MIB: u32 = 16;
     let mut cluster = start(3, 16, &["--move-rate=1MiB"]).await;
@@ -394,7 +395,7 @@ async fn many_small_replicas_with_recent_writes_share_the_move_rate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn copies_give_way_to_a_few_clients_and_repairs_do_not() {
     slots::run_alone();
     const MIB: u32 = 24;
@@ -434,7 +435,7 @@ async fn copies_give_way_to_a_few_clients_and_repairs_do_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_failed_storage_is_set_aside_only_when_the_others_do_without_it() {
     let mut cluster = start(3, 2, &["--repair-after=1s"]).await;
     let data: Vec<_> = cluster.ids().into_iter().map(|id| cluster.node(id).data.clone()).collect();
@@ -469,6 +470,7 @@ pub fn recover(cluster: &Cluster, words: &[&str], nodes: &[u64], code: i32) -> S
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn one_survivor_of_three_begins_a_new_history() {
     let mut cluster = start(3, 2, &[]).await;
     cluster.wait_converged().await;
@@ -508,7 +510,7 @@ async fn one_survivor_of_three_begins_a_new_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn recovery_takes_the_best_replica_of_each_shard_and_empties_those_without_one() {
     let mut cluster = start(5, 20, &[]).await;
     cluster.wait_converged().await;

@@ -23,7 +23,7 @@ async fn a_new_cluster_survives_the_loss_of_its_largest_zone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn zone_risk_is_reported_until_it_is_fixed() {
     let cluster = start(4, 4, &[]).await;
     kvctl(&cluster, "balance off", 0);
@@ -39,7 +39,7 @@ async fn zone_risk_is_reported_until_it_is_fixed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn disk_usage_includes_the_log() {
     let cluster = start(1, 1, &["--log-store=file"]).await;
     cluster.client().put("large", vec![7; 512 << 10]).timeout(TIMEOUT).await.expect("a put");

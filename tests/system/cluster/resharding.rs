@@ -249,24 +249,25 @@ async fn what_clients_hold_outlives_merge_and_split() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn rows_change_while_they_are_copied() {
     Scenario::Busy.run(None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_sealed_shard_answers_only_stale_reads() {
     Scenario::Sealed.run(None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_node_that_missed_a_split_takes_no_session_back() {
     Scenario::Away.run(None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_retry_of_a_batch_is_answered_although_a_split_has_parted_its_keys() {
     let cluster = start(3, 1, &[]).await;
     let opened = cluster.kv(1).open_session(OpenSessionRequest::default()).await;
@@ -300,7 +301,7 @@ async fn start_seeded(shards: u32, arguments: &[&str]) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_shard_that_is_sealed_for_a_split_that_was_given_up_is_renewed() {
     let mut cluster = start_seeded(1, &["--replicas=1"]).await;
     stop_at_seal(&mut cluster).await;
@@ -312,7 +313,7 @@ async fn a_shard_that_is_sealed_for_a_split_that_was_given_up_is_renewed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_that_is_away_from_the_seal_on_gets_snapshots() {
     let mut cluster = start_seeded(1, &[]).await;
     let away = stop_at_seal(&mut cluster).await;
@@ -324,7 +325,7 @@ async fn a_node_that_is_away_from_the_seal_on_gets_snapshots() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_survivor_in_the_middle_of_a_split_is_recovered() {
     let mut cluster = start_seeded(1, &[]).await;
     let survivor = stop_at_seal(&mut cluster).await;
@@ -337,7 +338,7 @@ async fn a_survivor_in_the_middle_of_a_split_is_recovered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_large_shard_splits_by_itself_and_is_not_merged_back() {
     let cluster = start(3, 1, &["--shard-split-bytes=1MiB"]).await;
     let client = cluster.client();
@@ -355,7 +356,7 @@ async fn a_large_shard_splits_by_itself_and_is_not_merged_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn orders_are_refused_in_a_sentence_and_may_be_given_again() {
     let mut cluster = start(3, 3, &[]).await;
     says(&cluster, "shard split 9", 2, "no shard 9");

@@ -30,7 +30,7 @@ async fn a_stored_setting_overrides_the_node_at_once_and_until_it_is_unset() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_stored_repair_delay_starts_a_repair_that_the_nodes_have_disabled() {
     let mut cluster = start(4, 4, &["--repair-after=0ms"]).await;
     map_where(&cluster, "a replica on n4", |map| holders(map).contains(&4)).await;
@@ -42,7 +42,7 @@ async fn a_stored_repair_delay_starts_a_repair_that_the_nodes_have_disabled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn stored_limits_split_a_shard_at_the_stored_rate() {
     const MIB: u32 = 6;
     let cluster = start(1, 1, &["--move-rate=1GiB"]).await;
@@ -59,7 +59,7 @@ async fn stored_limits_split_a_shard_at_the_stored_rate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn an_older_cluster_stores_nothing() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
     cluster.start_node_with(1, &["--feature-level", "7"]);

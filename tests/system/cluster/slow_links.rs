@@ -1,5 +1,7 @@
 //! Work that outlasts its first time limit on a narrow, delayed link still finishes.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeSet;
 
 use quorate_proto::v1::auth_client::AuthClient;
@@ -100,7 +102,6 @@ async fn converge_sets(cluster: &mut Cluster, node: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_behind_a_slow_link_joins_and_catches_up() {
     slots::run_alone();
     let flags = ["--election-min", "3s", "--election-max", "4s"];
@@ -160,7 +161,6 @@ async fn create_wide_keyspace(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_behind_a_slow_link_fetches_a_large_map() {
     let cluster = with_proxies(ClusterOptions::of(4, 1, &[])).await;
     set_links_of(&cluster, 4, delayed(10, 64 << 10));
@@ -181,7 +181,6 @@ async fn a_node_behind_a_slow_link_fetches_a_large_map() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_behind_a_slow_link_repairs_large_values_without_a_snapshot() {
     // Each is just below 1 MiB, and takes 16 s over the link.
     let (keys, large) = ([1, 2], |key: u32| value(key, 0).repeat(16));

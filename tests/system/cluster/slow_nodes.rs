@@ -47,6 +47,7 @@ async fn load(cluster: &Cluster, node: u64, bytes: usize, period: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn even_a_pinned_leader_leaves_a_node_that_loses_large_packets() {
     let cluster = with_proxies(ClusterOptions::of(3, SHARDS, &[])).await;
     kvctl(&cluster, "node label 1 role=lead", 0);
@@ -70,7 +71,7 @@ async fn even_a_pinned_leader_leaves_a_node_that_loses_large_packets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn leaders_leave_both_ends_of_a_slow_link_and_return() {
     let cluster = with_proxies(ClusterOptions::of(3, SHARDS, &[])).await;
     cluster.links().set_all(&[(1, 2), (2, 1)], delayed(400, 4 << 20));
@@ -81,7 +82,7 @@ async fn leaders_leave_both_ends_of_a_slow_link_and_return() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn leaders_leave_a_node_whose_reads_are_slow() {
     if !met("leaders_leave_a_node_whose_reads_are_slow", Need::Fuse) {
         return;
@@ -95,7 +96,7 @@ async fn leaders_leave_a_node_whose_reads_are_slow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn leaders_leave_a_node_that_is_short_of_cpu_time() {
     if !met("leaders_leave_a_node_that_is_short_of_cpu_time", Need::ControlGroups) {
         return;
@@ -120,7 +121,7 @@ async fn leaders_leave_a_node_that_is_short_of_cpu_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_that_freezes_repeatedly_is_named_and_gets_no_leader_back() {
     let cluster = with_proxies(ClusterOptions::of(3, SHARDS, &[])).await;
     for _ in 0..2 {
@@ -138,7 +139,7 @@ async fn a_node_that_freezes_repeatedly_is_named_and_gets_no_leader_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn distance_and_overload_move_no_leader() {
     slots::run_alone();
     let cluster = with_proxies(ClusterOptions::of(3, SHARDS, &[])).await;

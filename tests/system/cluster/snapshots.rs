@@ -87,7 +87,7 @@ const LOAD_INTERVAL: Duration = Duration::from_millis(12);
 /// less than it keeps for one that receives a snapshot: a quarter of the log's share over the
 /// shards, and over the peers; here 2 MiB and 32 MiB.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_follower_that_needs_a_snapshot_catches_up_under_steady_load() {
     let shards = 30;
     let mut cluster = Cluster::start(ClusterOptions::of(3, shards, &["--memory", "1GiB"])).await;

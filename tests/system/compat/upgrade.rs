@@ -51,7 +51,7 @@ async fn replicas(cluster: &Cluster) -> BTreeSet<(u64, u64, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn nodes_of_each_release_are_upgraded_and_rolled_back_under_load() {
     for version in frozen::releases_to_run(1) {
         eprintln!("upgrading from {}", version.display());
@@ -102,7 +102,7 @@ async fn upgrade_from(old: PathBuf, level: u32) {
 
 /// With more nodes than replicas, the scheduler has somewhere to move them.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn an_upgrade_of_five_nodes_moves_no_replica() {
     let release = frozen::last();
     let mut cluster = Cluster::prepare(ClusterOptions::of(5, 5, &[]));
@@ -126,6 +126,7 @@ async fn an_upgrade_of_five_nodes_moves_no_replica() {
 /// The old node stops its replicas at the first command that it cannot read, so that they are equal
 /// at the end shows that there was none.
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn the_cluster_version_waits_for_the_last_old_node_and_then_keeps_it_out() {
     let mut cluster = Cluster::prepare(ClusterOptions { shards: 2, ..ClusterOptions::default() });
     let old = ["--feature-level", "1"];

@@ -1,5 +1,7 @@
 //! Permissions in CRDT keyspaces, and authentication in a partition.
 
+#![cfg(feature = "full")]
+
 use std::fs;
 
 use quorate_proto::v1::change_auth_request::Change;
@@ -52,7 +54,6 @@ fn wait_for_audit(cluster: &Cluster, parts: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn each_operation_needs_its_permission_and_a_writer_learns_no_value() {
     let cluster = start_secure(1, &[]).await;
     create_all(&cluster, &[CrdtType::Counter, CrdtType::Bounded]).await;
@@ -106,7 +107,6 @@ async fn each_operation_needs_its_permission_and_a_writer_learns_no_value() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_cut_off_node_serves_ap_with_authentication_on() {
     let mut cluster = start_secure(3, &["--auth-lease=3s"]).await;
     for request in [choosing(CrdtType::Counter, Some(true)), choosing(CrdtType::Bounded, None)] {

@@ -1,5 +1,7 @@
 //! Which operations coordinate, and what a partition does to each.
 
+#![cfg(feature = "full")]
+
 use futures::future::join_all;
 use quorate_harness::links::Link;
 use quorate_proto::order::Order;
@@ -14,7 +16,6 @@ use super::operations::*;
 use super::start;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn explain_predicts_what_a_partition_does_to_each_operation() {
     use Coordination::{AllWriters, Escrow, Majority, None as Local, Requested};
     use Reason::{FewerCopies, NoLeader, NoRights, Sealed, WriterSilent, WrongKind};
@@ -86,7 +87,6 @@ async fn explain_predicts_what_a_partition_does_to_each_operation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_bounded_counter_spends_each_right_once() {
     let mut cluster = start(3, &[]).await;
     create_all(&cluster, &[CrdtType::Bounded]).await;
@@ -121,7 +121,6 @@ async fn a_bounded_counter_spends_each_right_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_without_a_replica_forwards_to_a_writer_that_has_seen_enough() {
     let cluster = start(4, &[]).await;
     create_all(&cluster, &[CrdtType::Set, CrdtType::Counter]).await;
@@ -165,7 +164,6 @@ async fn a_node_without_a_replica_forwards_to_a_writer_that_has_seen_enough() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn waiting_threshold_queries_block_neither_listings_nor_a_shutdown() {
     let mut cluster = start(1, &[]).await;
     let sharded = CreateKeyspaceRequest { shards: 6, ..keyspace(CrdtType::GrowCounter) };

@@ -1,5 +1,7 @@
 //! kvctl's commands in CRDT keyspaces.
 
+#![cfg(feature = "full")]
+
 use quorate_tests::cluster::TIMEOUT;
 use quorate_tests::{Cluster, ClusterOptions, until};
 use serde_json::Value;
@@ -59,7 +61,6 @@ async fn counters_and_sets_work_with_two_of_three_nodes_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn any_one_node_serves_while_the_others_are_frozen_or_dead() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     ok(&cluster, "keyspace create votes --type counter --shards 1");
@@ -86,7 +87,6 @@ async fn any_one_node_serves_while_the_others_are_frozen_or_dead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_type_can_be_loaded_twice_dumped_deleted_and_benchmarked() {
     let cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
     for (kind, records) in [
@@ -116,7 +116,6 @@ async fn every_type_can_be_loaded_twice_dumped_deleted_and_benchmarked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn commands_follow_the_type_of_the_keyspace() {
     let cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
     for kind in ["ids --type set --grow-only", "maps --type map", "stock --type bounded"] {
@@ -180,7 +179,6 @@ async fn commands_follow_the_type_of_the_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_large_set_is_read_and_deleted_in_pages() {
     let cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
     ok(&cluster, "keyspace create sets --type set --shards 2");

@@ -1,5 +1,7 @@
 //! Partitions from the console of `kvnode dev`.
 
+#![cfg(feature = "full")]
+
 use std::process::Command;
 use std::time::Duration;
 
@@ -79,7 +81,6 @@ impl Dev {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn in_a_partition_a_put_fails_while_counters_go_on_and_then_converge() {
     let mut dev = Dev::start(false).await;
     dev.client.put("plain", "before").await.expect("a put");
@@ -100,7 +101,6 @@ async fn in_a_partition_a_put_fails_while_counters_go_on_and_then_converge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_partition_with_tls_outlasts_a_node_but_not_the_console() {
     let mut dev = Dev::start(true).await;
     dev.run("partition 2 3", "cut links: n1-n2, n1-n3;");

@@ -1,5 +1,7 @@
 //! Journals through restarts, damage, `kvnode inspect` and `kvnode recover`.
 
+#![cfg(feature = "full")]
+
 use std::fs;
 use std::process::Command;
 
@@ -93,7 +95,6 @@ async fn a_restart_in_a_partition_forgets_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_joined_node_restarts_alone_from_a_snapshot() {
     let mut cluster = start(3, &[]).await;
     create(&cluster, "votes", "--type counter").await;
@@ -116,7 +117,6 @@ async fn a_joined_node_restarts_alone_from_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_damaged_journal_is_rebuilt_without_losing_copied_updates() {
     let mut cluster = start(5, &[]).await;
     create(&cluster, "carts", "--type set --replicas 5").await;
@@ -155,7 +155,6 @@ async fn a_damaged_journal_is_rebuilt_without_losing_copied_updates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_recovery_keeps_unsettled_updates_and_can_be_undone() {
     let mut cluster = start(3, &[]).await;
     create(&cluster, "votes", "--type counter").await;
@@ -189,7 +188,6 @@ async fn a_recovery_keeps_unsettled_updates_and_can_be_undone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_recovery_repairs_the_journal_of_an_only_replica() {
     let mut cluster = start(1, &[]).await;
     create(&cluster, "votes", "--type counter").await;

@@ -103,7 +103,7 @@ pub async fn bad_input_changes_nothing(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn an_update_that_a_full_journal_rejects_is_not_applied() {
     let mut cluster = start(3, &["--journal-bytes=1MiB"]).await;
     create_all(&cluster, &[CrdtType::Lww]).await;
@@ -124,7 +124,7 @@ async fn an_update_that_a_full_journal_rejects_is_not_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_keyspace_over_its_quota_accepts_only_removes() {
     let cluster = start(1, &[]).await;
     let settings = Some(KeyspaceSettings { max_bytes: 4_096, ..Default::default() });

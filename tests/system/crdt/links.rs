@@ -1,5 +1,7 @@
 //! What `Explain` and `status` report while only some links are cut.
 
+#![cfg(feature = "full")]
+
 use quorate_harness::links::Link;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{AckLevel, CrdtType, ExplainRequest, PutRequest};
@@ -43,7 +45,6 @@ async fn roles(cluster: &Cluster, shard: u64) -> [u64; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn only_a_write_to_all_voters_needs_every_link_of_the_leader() {
     let cluster = start(3, &[]).await;
     let [leader, cut_off, other] = roles(&cluster, 1).await;
@@ -57,7 +58,6 @@ async fn only_a_write_to_all_voters_needs_every_link_of_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_write_needs_no_link_between_followers() {
     let cluster = start(3, &[]).await;
     let [_, first, second] = roles(&cluster, 1).await;
@@ -66,7 +66,6 @@ async fn a_write_needs_no_link_between_followers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn only_logged_crdt_operations_need_the_leader() {
     let cluster = start(3, &[]).await;
     create_all(&cluster, &[CrdtType::Counter]).await;
@@ -89,7 +88,6 @@ async fn only_logged_crdt_operations_need_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn links_do_not_suffice_if_the_keyspace_refuses_values() {
     let cluster = start(1, &[]).await;
     kvctl(&cluster, "keyspace create lanes --partition round-robin", 0);

@@ -83,7 +83,7 @@ async fn isolated_nodes_accept_updates_restart_and_converge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn two_of_five_converge_and_relay_without_a_leader() {
     let mut cluster = start(5, &[]).await;
     create(&cluster, "votes", "--type counter --replicas 5").await;
@@ -99,7 +99,7 @@ async fn two_of_five_converge_and_relay_without_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_replaced_replica_hands_over_its_journal() {
     let (mut cluster, away) = strand_votes(&["--repair-after=2s"]).await;
     cluster.kill(away);
@@ -116,7 +116,7 @@ async fn a_replaced_replica_hands_over_its_journal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn an_update_that_outlasts_a_replica_names_the_map_of_its_copies() {
     let mut cluster = start(4, &["--repair-after=2s"]).await;
     create(&cluster, "votes", "--type counter").await;
@@ -136,7 +136,7 @@ async fn an_update_that_outlasts_a_replica_names_the_map_of_its_copies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_handover_continues_after_a_restart() {
     let mut cluster = start(4, &[]).await;
     kvctl(&cluster, "node label 3 disk=old", 0);
@@ -159,7 +159,7 @@ async fn a_handover_continues_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_decommission_waits_for_the_handover() {
     let (mut cluster, away) = strand_votes(&["--repair-after=2s"]).await;
     cluster.kill(away);
@@ -175,7 +175,7 @@ async fn a_decommission_waits_for_the_handover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_writer_of_a_replaced_directory_is_closed() {
     let mut cluster = start(3, &[]).await;
     create(&cluster, "votes", "--type counter").await;
@@ -189,7 +189,7 @@ async fn the_writer_of_a_replaced_directory_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_replica_without_its_journal_is_rebuilt() {
     let mut cluster = start(3, &[]).await;
     create(&cluster, "votes", "--type counter").await;
@@ -204,7 +204,7 @@ async fn a_replica_without_its_journal_is_rebuilt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn full_journals_reject_updates_until_they_drain() {
     let cluster = start(3, &["--journal-bytes=1MiB"]).await;
     create(&cluster, "pages", "--type lww").await;
@@ -240,7 +240,7 @@ async fn full_journals_reject_updates_until_they_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn dropping_a_keyspace_deletes_its_journals() {
     let (mut cluster, away) = strand_votes(&[]).await;
     cluster.kill(away);
@@ -255,7 +255,7 @@ async fn dropping_a_keyspace_deletes_its_journals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn an_idle_shard_sends_nothing() {
     let cluster = start(3, &[]).await;
     create(&cluster, "votes", "--type counter").await;
@@ -271,7 +271,7 @@ async fn an_idle_shard_sends_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn metadata_does_not_grow_with_restarts_and_removes() {
     const RESTARTS: usize = 20;
     let mut cluster = start(1, &[]).await;

@@ -1,6 +1,8 @@
 //! After a byte of its files has changed, a node repairs itself, or stops and names the file and
 //! the remedy. It never serves wrong data.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -97,7 +99,6 @@ impl Subject {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_bad_page_that_the_start_does_not_read_is_repaired_in_place() {
     let mut subject = Subject::stopped(3).await;
     rot::flip_unnoticed(&subject.path("sled"), TEXT);
@@ -113,7 +114,6 @@ async fn a_bad_page_that_the_start_does_not_read_is_repaired_in_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn rows_that_the_replay_skips_are_never_served_as_absent() {
     let mut subject = Subject::stopped(3).await;
     let dir = subject.path("sled");
@@ -131,7 +131,6 @@ async fn rows_that_the_replay_skips_are_never_served_as_absent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_whose_database_lost_its_tail_does_not_vote_again() {
     let mut subject = Subject::stopped(3).await;
     let before = subject.cluster.newest_map().await.expect("the map");
@@ -226,13 +225,11 @@ async fn survives_25_flips(log_store: &str, seed: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn seeded_flips_with_the_log_in_files() {
     survives_25_flips("file", seed()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn seeded_flips_with_the_log_in_sled() {
     survives_25_flips("sled", !seed()).await;
 }

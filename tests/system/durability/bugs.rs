@@ -64,7 +64,7 @@ fn the_patches_still_apply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn seeded_bugs_are_caught() {
     let kvnode = tokio::task::block_in_place(programs::patched);
     let proofs = chosen().into_iter().map(|Search { case, seeds, required }| {
@@ -85,7 +85,7 @@ async fn seeded_bugs_are_caught() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn a_release_has_none_of_them() {
     let [release, seeded] = [binaries::path("kvnode"), programs::patched()].map(|program| {
         String::from_utf8_lossy(&fs::read(program).expect("it is there")).into_owned()

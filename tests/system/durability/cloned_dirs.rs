@@ -151,7 +151,7 @@ async fn a_copy_started_elsewhere_while_its_node_runs_takes_no_part() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_that_moves_with_its_directory_goes_on_there() {
     let mut cluster = Cluster::start(options(&[])).await;
     fill(&cluster.client(), "before", 20).await;
@@ -259,19 +259,19 @@ async fn older_copies(store: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_directory_put_back_from_an_older_copy_is_found_out_with_the_log_in_sled() {
     older_copies("sled").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_directory_put_back_from_an_older_copy_is_found_out_with_the_log_in_a_file() {
     older_copies("file").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn all_directories_put_back_from_copies_of_one_moment_are_the_cluster_of_that_moment() {
     let mut cluster = Cluster::start(options(&[])).await;
     fill(&cluster.client(), "kept", 20).await;

@@ -171,7 +171,7 @@ async fn finish(cluster: &Cluster, work: Workers) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn splits_and_merges_continue_after_a_crash_at_each_step() {
     let (mut cluster, work) = start(3).await;
     let steps = [&OF_MAP[..], &OF_RESHARDING, &OF_END].concat();
@@ -193,7 +193,7 @@ async fn splits_and_merges_continue_after_a_crash_at_each_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn moves_continue_after_a_crash_at_each_step() {
     let (mut cluster, work) = start(4).await;
     for id in cluster.ids() {
@@ -234,7 +234,7 @@ async fn joins_with_crashes(cluster: &mut Cluster, id: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn nodes_begin_anew_and_join_after_a_crash_at_each_step() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 4, &["--repair-after=2s"]));
     use_seeded(&mut cluster);

@@ -267,7 +267,7 @@ fn remove_log(data: &Path, _: &mut StdRng) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn damage_of_the_engines_files_is_never_silent_and_never_a_panic() {
     let mut damages: Vec<Damage> = vec![("one bit of sled/db", flip_engine); 8];
     damages.extend([
@@ -281,7 +281,7 @@ async fn damage_of_the_engines_files_is_never_silent_and_never_a_panic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn damage_of_the_log_file_is_never_silent_and_never_a_panic() {
     let mut damages: Vec<Damage> = vec![("one bit of the log", flip_log); 3];
     damages.extend([
@@ -342,7 +342,7 @@ fn lose_in_power_cut(data: &Path, lost: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn after_a_power_cut_that_took_nothing_a_node_serves_without_a_scrub() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, 2, &[])).await;
     cluster.client().put("kept", vec![7; 300_000]).await.expect("a put");
@@ -356,7 +356,7 @@ async fn after_a_power_cut_that_took_nothing_a_node_serves_without_a_scrub() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn what_a_power_cut_took_is_found_before_it_is_served() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &[NO_REPAIRS])).await;
     let client = cluster.client();
@@ -452,7 +452,7 @@ const FORGOTTEN: usize = 5;
 /// entries are not in it. Its leader knows them to be acknowledged and has nothing to send, so
 /// while the shard takes no write only the follower's heartbeat answers show it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_replica_that_lost_what_it_acknowledged_is_found_out_while_nothing_is_written() {
     let shards = 2;
     let mut cluster = Cluster::start(ClusterOptions { shards, ..ClusterOptions::default() }).await;
@@ -522,7 +522,7 @@ async fn wait_healthy_without_alarm(cluster: &Cluster) {
 /// One entry of a killed node's log is another one of the same length, as a replica would have it
 /// that applied something else: its log is whole, and so are its rows and their digest.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_replica_that_differs_is_named_and_none_else() {
     let shards = 2;
     let mut cluster =

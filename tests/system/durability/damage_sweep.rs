@@ -1,7 +1,7 @@
 //! Damages each kind of file in each way, starts the nodes, and compares their keys with a model.
 //! [`trial`] says what must survive.
 //!
-//! `QUORATE_DAMAGE_CASES=500 cargo suite damage_sweep --ignored --nocapture` runs 500 cases, and
+//! `QUORATE_DAMAGE_CASES=500 cargo full damage_sweep --nocapture` runs 500 cases, and
 //! `QUORATE_DAMAGE_ONLY=17,230` repeats two of them.
 
 mod case;
@@ -81,7 +81,7 @@ async fn run_cases(size: u64, queue: &Mutex<Vec<&Case>>, failures: &Mutex<Vec<(u
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn a_disk_fault_costs_only_what_it_damaged() {
     if !met("damage_sweep", Need::Fuse) {
         return;

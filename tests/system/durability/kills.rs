@@ -1,7 +1,7 @@
 //! Kills nodes at critical points under the register workload. No acknowledged write is lost or
 //! duplicated, no failed write is visible, replicas converge, and writes resume promptly.
 //!
-//! `QUORATE_KILLS=100 cargo suite kills --ignored` kills a hundred times; the default is 12.
+//! `QUORATE_KILLS=100 cargo full kills` kills a hundred times; the default is 12.
 
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ fn number(variable: &str) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn registers_stay_linearizable_when_a_leader_or_all_nodes_are_killed() {
     let silences =
         leader_outages(&plan(vec![FaultKind::KillLeader, FaultKind::KillAll]), 200).await;
@@ -27,7 +28,7 @@ async fn registers_stay_linearizable_when_a_leader_or_all_nodes_are_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn no_kill_loses_what_was_acknowledged() {
     let kinds = FaultKind::named("kill").expect("the kills");
     let kills = number("QUORATE_KILLS").unwrap_or(12) as usize;

@@ -1,5 +1,7 @@
 //! `kvnode inspect` and `kvnode recover` with intents whose coordinators no survivor knows.
 
+#![cfg(feature = "full")]
+
 use std::sync::Arc;
 
 use prost::Message;
@@ -86,7 +88,6 @@ fn close(database: Database) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_recovery_leaves_no_intent_blocked() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, SHARDS, &["--log-store=file"])).await;
     let (expiring, kept) = (key_in(PARTICIPANT.0, SHARDS, "ttl"), key_in(3, SHARDS, "kept"));

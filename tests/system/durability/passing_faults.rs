@@ -1,5 +1,7 @@
 //! A single node loses nothing to a fault that passes, and needs no help but a restart.
 
+#![cfg(feature = "full")]
+
 use std::assert_matches;
 use std::fs;
 
@@ -38,7 +40,6 @@ impl Subject {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn writes_after_a_failed_sync_and_a_restart_outlast_the_page_cache() {
     if !met("writes_after_a_failed_sync_and_a_restart_outlast_the_page_cache", Need::Fuse) {
         return;
@@ -64,7 +65,6 @@ async fn writes_after_a_failed_sync_and_a_restart_outlast_the_page_cache() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_start_without_space_exits_with_a_code_that_is_restarted() {
     if !met("a_start_without_space_exits_with_a_code_that_is_restarted", Need::Fuse) {
         return;
@@ -83,7 +83,6 @@ async fn a_start_without_space_exits_with_a_code_that_is_restarted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_whose_storage_has_failed_serves_once_the_read_errors_end() {
     if !met("a_node_whose_storage_has_failed_serves_once_the_read_errors_end", Need::Fuse) {
         return;
@@ -108,7 +107,6 @@ async fn a_node_whose_storage_has_failed_serves_once_the_read_errors_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_without_descriptors_continues_its_log_file() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, 1, &["--value-store", "sled"])).await;
     let client = cluster.client();

@@ -5,7 +5,9 @@
 //! A loop device loses the end of what was written. The FUSE file system also tears and reorders
 //! writes, and its node moves its values between sled and files at every few starts.
 //!
-//! `QUORATE_POWER_CUTS=200 cargo suite power_cuts --ignored` cuts 200 times; the default is 16.
+//! `QUORATE_POWER_CUTS=200 cargo full power_cuts` cuts 200 times; the default is 16.
+
+#![cfg(feature = "full")]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -152,7 +154,6 @@ async fn compare_history(cluster: &Cluster, after: u64, before: &[u32], now: &[u
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn no_acknowledged_write_is_lost_in_power_cuts() {
     if met("power_cuts", Need::LoopMount) {
         survives_power_cuts(Disk::Loop(SmallDisk::new(DISK_BYTES))).await;
@@ -160,7 +161,6 @@ async fn no_acknowledged_write_is_lost_in_power_cuts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn no_acknowledged_write_is_lost_in_power_cuts_that_tear_writes() {
     if met("power_cuts", Need::Fuse) {
         survives_power_cuts(Disk::Tearing(SlowDisk::with_power_cuts().expect("a disk"))).await;
@@ -169,7 +169,6 @@ async fn no_acknowledged_write_is_lost_in_power_cuts_that_tear_writes() {
 
 /// Shows that the test above can fail.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_missing_sync_of_a_value_file_or_of_its_directory_is_caught() {
     if !met("power_cuts", Need::Fuse) {
         return;

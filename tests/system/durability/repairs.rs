@@ -75,6 +75,7 @@ pub async fn assert_repaired_in_place(cluster: &Cluster, nodes: &[u64]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn different_damaged_values_on_all_replicas_are_fetched_from_each_other() {
     let mut cluster = stopped(Cluster::prepare(ClusterOptions::of(3, 1, &[])), KEYS).await;
     (1..=3).for_each(|node| drop(flip_value(&cluster, node, 10 * node as u32)));
@@ -97,7 +98,7 @@ async fn different_damaged_values_on_all_replicas_are_fetched_from_each_other() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn two_damaged_states_are_replaced_from_the_third_while_clients_write() {
     let options = ClusterOptions::of(3, 1, &["--memory=128MiB"]);
     let mut cluster = stopped(Cluster::prepare(options), KEYS).await;
@@ -123,7 +124,7 @@ async fn two_damaged_states_are_replaced_from_the_third_while_clients_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_replica_without_readable_rows_still_makes_a_majority() {
     let mut cluster = stopped(Cluster::prepare(ClusterOptions::of(3, 1, &[])), KEYS).await;
     // The last key of a table is also in its index.
@@ -141,7 +142,7 @@ async fn a_replica_without_readable_rows_still_makes_a_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn without_room_for_two_copies_the_damaged_one_goes_after_a_peer_is_verified() {
     if !met("repairs", Need::LoopMount) {
         return;
@@ -164,6 +165,7 @@ async fn without_room_for_two_copies_the_damaged_one_goes_after_a_peer_is_verifi
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_single_node_serves_what_is_intact_and_waits_where_it_cannot_apply() {
     let mut cluster = stopped(Cluster::prepare(ClusterOptions::of(1, 1, &[])), KEYS).await;
     let (path, offset) = flip_value(&cluster, 1, 7);
@@ -194,7 +196,7 @@ async fn a_single_node_serves_what_is_intact_and_waits_where_it_cannot_apply() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn running_out_of_descriptors_fails_only_the_reads_that_need_one() {
     let mut cluster = stopped(Cluster::prepare(ClusterOptions::of(1, 1, &[])), KEYS).await;
     cluster.start_all().await;

@@ -93,7 +93,7 @@ fn a_node_stops_in_every_phase_and_leaves_the_other_directory_unchanged() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn a_node_that_executes_itself_again_accepts_only_the_same_directory() {
     let host = Host::new();
     let node = host.start(&host.discovery_flags(1), "storage: open");
@@ -125,7 +125,7 @@ impl Drop for Mount {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn a_mount_and_an_unmount_stop_the_node() {
     if !met("a_mount_and_an_unmount_stop_the_node", Need::LoopMount) {
         return;

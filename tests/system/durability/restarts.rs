@@ -1,5 +1,7 @@
 //! Rolling restarts under load, and simultaneous restarts of several or all nodes.
 
+#![cfg(feature = "full")]
+
 use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -179,7 +181,6 @@ async fn stop_together(cluster: &mut Cluster, stopped: &[u64]) {
 /// A leadership that goes to a node which ends too only moves on, and a node that ends first takes
 /// the vote along that the last writes of the others need.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn nodes_that_are_stopped_together_pass_no_leadership_round_and_leave_no_write_unknown() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, SHARDS, &[])).await;
     stop_together(&mut cluster, &[1, 2, 3]).await;
@@ -189,7 +190,6 @@ async fn nodes_that_are_stopped_together_pass_no_leadership_round_and_leave_no_w
 /// A client that does not read its answers holds up the end of its node, which the others know:
 /// none hands it a leadership, though it is the one that should lead.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_that_ends_slowly_gets_no_leadership_back() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, SHARDS, &[])).await;
     let client = cluster.client();
@@ -228,7 +228,6 @@ async fn a_node_that_ends_slowly_gets_no_leadership_back() {
 
 /// Asked to end at any moment of its start, a node ends in order.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_that_has_just_begun_ends_in_order() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     assert_eq!(cluster.stop(1), Exit::Code(0));
@@ -302,7 +301,6 @@ async fn everything_stays(store: &str, other: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn all_stopped_or_killed_at_once_keep_everything_with_the_log_in_sled() {
     everything_stays("sled", "file").await;
 }

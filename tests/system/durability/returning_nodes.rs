@@ -50,6 +50,7 @@ async fn exits_without_serving(cluster: &mut Cluster) -> Exit {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_superseded_majority_serves_nothing() {
     let mut cluster = start_with_counters().await;
     cluster.kill_all();
@@ -60,7 +61,7 @@ async fn a_superseded_majority_serves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_replaced_or_removed_node_serves_nothing() {
     for (command, code) in [("node replace 3", 10), ("node remove 3 --even-so", 0)] {
         let mut cluster = start_with_counters().await;
@@ -71,7 +72,7 @@ async fn a_replaced_or_removed_node_serves_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_member_serves_although_its_peers_are_down_or_silent() {
     let mut cluster = start_with_counters().await;
     cluster.kill_together(&[2, 3]);

@@ -145,7 +145,7 @@ async fn a_damaged_value_of_a_single_node_costs_only_its_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn different_damage_on_every_replica_loses_nothing() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     fill(&cluster, 0..10, 0).await;
@@ -168,7 +168,7 @@ async fn different_damage_on_every_replica_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_damaged_block_of_a_single_node_costs_only_the_named_range() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
     put_rows(&cluster, 0..ROWS).await;
@@ -185,7 +185,7 @@ async fn a_damaged_block_of_a_single_node_costs_only_the_named_range() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_damaged_log_of_a_single_node_costs_only_the_later_writes_of_one_shard() {
     for store in ["file", "sled"] {
         let mut cluster = Cluster::start(ClusterOptions::of(1, 2, &["--log-store", store])).await;
@@ -208,7 +208,7 @@ async fn a_damaged_log_of_a_single_node_costs_only_the_later_writes_of_one_shard
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_lost_mark_or_stored_map_costs_nothing() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, 2, &[])).await;
     kvctl(&cluster, "keyspace create app", 0);
@@ -231,7 +231,7 @@ async fn a_lost_mark_or_stored_map_costs_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_survivor_with_a_damaged_log_is_no_voter_but_rejoins() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     put_rows(&cluster, 0..ROWS).await;
@@ -246,7 +246,7 @@ async fn a_survivor_with_a_damaged_log_is_no_voter_but_rejoins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn entries_are_replayed_over_a_lost_block_without_making_values_up() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
     put_rows(&cluster, 0..ROWS).await;
@@ -281,7 +281,7 @@ async fn entries_are_replayed_over_a_lost_block_without_making_values_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn replicas_whose_checkpoints_differ_fill_each_others_holes() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     kvctl(&cluster, "keyspace alter default --retention 1h", 0);
@@ -308,7 +308,7 @@ async fn replicas_whose_checkpoints_differ_fill_each_others_holes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_lost_index_manifest_or_header_costs_no_key() {
     for lost in ["index", "manifest", "header"] {
         let mut cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
@@ -335,7 +335,7 @@ async fn a_lost_index_manifest_or_header_costs_no_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_current_etcd_watch_learns_that_a_key_was_lost() {
     let mut cluster = etcd::start(1).await;
     let (mut kv, mut last) = (KvClient::new(etcd::connect(&cluster, 1)), 0);
@@ -368,7 +368,7 @@ async fn a_current_etcd_watch_learns_that_a_key_was_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_crdt_shard_keeps_its_intact_keys_and_settles_new_updates() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
     kvctl(&cluster, "keyspace create notes --type register --shards 1", 0);

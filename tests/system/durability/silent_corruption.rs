@@ -1,5 +1,7 @@
 //! Corruption that passes checksums: the replica detects it, stops serving, and is rebuilt.
 
+#![cfg(feature = "full")]
+
 use std::fs::{self, File};
 use std::io::BufRead;
 use std::os::unix::fs::FileExt;
@@ -61,7 +63,6 @@ async fn is_found_and_repaired(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_byte_flipped_in_the_delta() {
     // Too large for all its rows to be read.
     let cluster = start(17).await;
@@ -84,7 +85,6 @@ async fn a_byte_flipped_in_the_delta() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_byte_flipped_at_rest() {
     let mut cluster = start(0).await;
     assert_eq!(cluster.stop(3), Exit::Code(0));

@@ -1,6 +1,8 @@
 //! Disk faults on small real file systems: recovery from a full disk without a restart, the writes
 //! allowed at each disk level, power loss during garbage collection, and a hung disk.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -112,7 +114,6 @@ async fn keep_reading(client: Client, keys: u32, stop: Arc<AtomicBool>) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_full_disk_is_left_by_deleting_and_nothing_is_lost() {
     if !met("small_disk", Need::LoopMount) {
         return;
@@ -176,7 +177,6 @@ async fn a_full_disk_is_left_by_deleting_and_nothing_is_lost() {
 
 /// sled keeps the space of deleted rows in its file, and does not report it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn space_that_deletes_freed_in_sled_still_counts_after_a_restart() {
     if !met("small_disk", Need::LoopMount) {
         return;
@@ -199,7 +199,6 @@ async fn space_that_deletes_freed_in_sled_still_counts_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn each_level_takes_what_it_says_and_passes_without_a_restart() {
     if !met("small_disk", Need::LoopMount) {
         return;
@@ -252,7 +251,6 @@ async fn each_level_takes_what_it_says_and_passes_without_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn one_full_disk_stops_only_its_node_and_that_catches_up() {
     if !met("small_disk", Need::LoopMount) {
         return;
@@ -361,7 +359,6 @@ async fn led_by(cluster: &Cluster, id: u64) -> Vec<u64> {
 
 /// The leaders leave the node after about 3 s, and the process ends after 30 s.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_later() {
     slots::run_alone();
     if !met("small_disk", Need::LoopMount) {
@@ -420,7 +417,6 @@ async fn a_disk_that_hangs_costs_its_node_leaderships_at_once_and_the_process_la
 /// A kill of the process leaves what the system's memory holds; this takes only what reached the
 /// device.
 #[test]
-#[ignore = "full tier"]
 fn a_power_cut_while_pages_are_moved_loses_nothing() {
     if let Ok(directory) = std::env::var(WRITER) {
         return write_without_end(Path::new(&directory));
@@ -436,7 +432,7 @@ fn a_power_cut_while_pages_are_moved_loses_nothing() {
             "--exact",
             "durability::small_disk::a_power_cut_while_pages_are_moved_loses_nothing",
         ])
-        .args(["--ignored", "--nocapture"])
+        .arg("--nocapture")
         .env(WRITER, disk.path())
         .stdout(Stdio::piped());
     let mut writer = Process::spawn(&mut command).expect("it starts again");

@@ -1,5 +1,7 @@
 //! The space of large values returns once they are deleted and their history is compacted.
 
+#![cfg(feature = "full")]
+
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest};
 use quorate_storage::{Database, DatabaseOptions};
@@ -28,7 +30,6 @@ async fn restart(cluster: &mut Cluster) -> KvClient<Channel> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn deleted_values_leave_the_database_after_a_compaction() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
     cluster.serve_etcd(KEYSPACE);

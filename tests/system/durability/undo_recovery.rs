@@ -1,5 +1,7 @@
 //! Nodes that return after a recovery stop, and their directories can undo it.
 
+#![cfg(feature = "full")]
+
 use std::fs;
 
 use quorate_tests::cluster::TIMEOUT;
@@ -35,7 +37,6 @@ async fn recover_too_early(with_late_node: bool) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn old_directories_can_be_recovered_from() {
     let mut cluster = recover_too_early(false).await;
     let said = recover(&cluster, &["apply", "--accept-loss"], &[1, 2], 0);
@@ -46,7 +47,6 @@ async fn old_directories_can_be_recovered_from() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn old_nodes_start_again_when_the_operator_allows_it() {
     let mut cluster = recover_too_early(true).await;
     for id in [1, 2, 4] {

@@ -105,7 +105,7 @@ async fn values_move_between_files_and_sled_and_deleting_them_returns_their_spac
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_missing_short_or_damaged_file_is_named_and_repaired() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &["--repair-after=500ms"])).await;
     fill(&cluster, 0..40, 0).await;
@@ -139,7 +139,7 @@ async fn a_missing_short_or_damaged_file_is_named_and_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn without_another_replica_reads_fail_and_recover_names_the_lost_file() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
     fill(&cluster, 0..10, 0).await;

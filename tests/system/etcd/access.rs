@@ -123,7 +123,7 @@ async fn users_are_checked_limited_and_audited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn one_user_leaves_watches_to_others_in_both_apis() {
     let mut cluster = prepare(1, &["--max-watches", "3"]);
     cluster.secure();

@@ -69,6 +69,7 @@ async fn every_node_serves_the_keys_of_the_native_api() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn revisions_leases_and_compactions_survive_restarts() {
     let mut cluster = start(1).await;
     let node = connect(&cluster, 1);
@@ -108,7 +109,7 @@ async fn revisions_leases_and_compactions_survive_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn errors_name_their_cause() {
     let mut cluster = prepare(1, &[]);
     cluster.start_all().await;
@@ -179,7 +180,7 @@ pub async fn a_transaction_beyond_a_limit_changes_nothing(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_pages_of_a_list_count_the_keys_left_at_its_revision() {
     let cluster = start(1).await;
     let mut kv = KvClient::new(connect(&cluster, 1));
@@ -198,7 +199,7 @@ async fn the_pages_of_a_list_count_the_keys_left_at_its_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_restore_keeps_the_keys_and_invalidates_old_revisions() {
     let cluster = start(1).await;
     let node = connect(&cluster, 1);
@@ -224,7 +225,7 @@ async fn a_restore_keeps_the_keys_and_invalidates_old_revisions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn another_lease_changes_the_fence_of_a_lock_but_not_its_create_revision() {
     let cluster = start(1).await;
     let (client, mut kv) =

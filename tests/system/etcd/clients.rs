@@ -1,5 +1,7 @@
 //! The programs in tests/clients, which use etcd's Go client and the crate `etcd-client`.
 
+#![cfg(feature = "full")]
+
 use std::process::Command;
 
 use quorate_tests::needs::{Need, met};
@@ -9,7 +11,6 @@ use super::etcdctl::Etcdctl;
 use super::{leader, start};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn each_increment_of_the_go_client_counts_once_under_faults() {
     if !met("each_increment_of_the_go_client_counts_once_under_faults", Need::EtcdClients) {
         return;
@@ -45,7 +46,6 @@ async fn each_increment_of_the_go_client_counts_once_under_faults() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_rust_client_locks_and_elects() {
     if !met("the_rust_client_locks_and_elects", Need::EtcdClients) {
         return;

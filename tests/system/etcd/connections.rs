@@ -1,5 +1,7 @@
 //! The listener, as seen by clients that neither retry nor resume.
 
+#![cfg(feature = "full")]
+
 use std::process::Command;
 
 use futures::future::{join_all, try_join_all};
@@ -18,7 +20,6 @@ use super::gateway::http;
 use super::{KEYSPACE, Watch, assert_fails, bytes, connect, prepare, put, start, start_prepared};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn many_streams_outlast_the_age_limit_and_leave_room_for_requests() {
     let arguments = ["--max-connection-age=1s", "--max-watches=300"];
     let cluster = start_prepared(prepare(1, &arguments)).await;
@@ -54,7 +55,6 @@ async fn many_streams_outlast_the_age_limit_and_leave_room_for_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_starting_node_serves_the_first_write_that_it_accepts() {
     let mut cluster = start(3).await;
     cluster.stop(3);
@@ -66,7 +66,6 @@ async fn a_starting_node_serves_the_first_write_that_it_accepts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn python_uses_gzip_health_checks_and_lists_of_addresses() {
     if !met("python_uses_gzip_health_checks_and_lists_of_addresses", Need::PythonGrpc) {
         return;

@@ -3,6 +3,8 @@
 //! Revisions must be equal too. The generator avoids, and the comparison removes, only differences
 //! that docs/etcd.md lists.
 
+#![cfg(feature = "full")]
+
 mod generator;
 mod messages;
 mod services;
@@ -176,7 +178,6 @@ async fn run(nodes: u64, seed: u64) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn responses_and_events_agree_with_etcd() {
     if !met("responses_and_events_agree_with_etcd", Need::Etcd) {
         return;

@@ -58,7 +58,7 @@ impl Etcdctl {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn keys_watches_leases_and_maintenance() {
     if !met("keys_watches_leases_and_maintenance", Need::Etcd) {
         return;
@@ -121,7 +121,7 @@ async fn keys_watches_leases_and_maintenance() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn locks_and_elections() {
     if !met("locks_and_elections", Need::Etcd) {
         return;
@@ -149,7 +149,7 @@ async fn locks_and_elections() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn make_mirror_migrates_a_live_etcd_and_back() {
     if !met("make_mirror_migrates_a_live_etcd_and_back", Need::Etcd) {
         return;

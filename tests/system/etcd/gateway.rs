@@ -101,7 +101,7 @@ async fn the_gateway_speaks_json_and_refuses_other_origins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn each_watch_response_is_one_http_chunk() {
     let cluster = start(1).await;
     let address = &cluster.etcd_endpoint(KEYSPACE, 1);
@@ -123,7 +123,7 @@ async fn each_watch_response_is_one_http_chunk() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn a_dev_cluster_serves_the_api_on_every_node() {
     slots::reserve(3);
     let ports = lease_at(&[0, 1, 2, 50, 51, 52, 100, 101, 102, 60, 61, 62, 79]);

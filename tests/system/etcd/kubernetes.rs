@@ -1,5 +1,7 @@
 //! An unmodified kube-apiserver on two keyspaces, over TLS and with authentication.
 
+#![cfg(feature = "full")]
+
 mod moving;
 
 use std::fs;
@@ -132,7 +134,6 @@ fn text(value: &Value) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_api_server_works_while_leaders_are_killed() {
     if !met("the_api_server_works_while_leaders_are_killed", Need::Kubernetes) {
         return;

@@ -1,5 +1,7 @@
 //! Responses that exceed a node's buffers.
 
+#![cfg(feature = "full")]
+
 use std::io::Read;
 use std::time::Duration;
 
@@ -124,7 +126,6 @@ async fn outsider(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn lists_deletions_and_events_may_exceed_the_buffers() {
     let (cluster, keys) = (start_small(4).await, Keys { count: 90, value_bytes: 100_000 });
     keys.fill(&cluster).await;
@@ -133,7 +134,6 @@ async fn lists_deletions_and_events_may_exceed_the_buffers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_long_list_of_small_values_arrives_whole_also_as_json() {
     let (cluster, keys) = (start_small(1).await, Keys { count: 3_000, value_bytes: 300 });
     keys.fill(&cluster).await;
@@ -167,7 +167,6 @@ async fn streamed(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_chunks_of_a_range_stream_add_up_to_the_range() {
     let cluster = start_small(4).await;
     let mut kv = client(&cluster, outsider(&cluster).await);
@@ -225,7 +224,6 @@ async fn read_slowly(address: &str, path: &str, body: &str, meanwhile: impl Futu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn no_compaction_or_size_limit_cuts_a_response_short() {
     const ALL: &str = r#"{"key": "cy8=", "range_end": "czA=", "prev_kv": true}"#;
     let (cluster, keys) = (start_small(4).await, Keys { count: 400, value_bytes: 100_000 });
@@ -247,7 +245,6 @@ async fn no_compaction_or_size_limit_cuts_a_response_short() {
 
 /// Kubernetes fills its caches with pages of 10,000 objects.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn pages_of_110_mb_take_little_memory() {
     let (cluster, keys) = (start_small(4).await, Keys { count: 110, value_bytes: 1_000_000 });
     keys.fill(&cluster).await;
@@ -264,7 +261,6 @@ async fn pages_of_110_mb_take_little_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn many_unlimited_lists_of_many_keys_wait_for_each_other() {
     let (cluster, keys) = (start_small(1).await, Keys { count: 60_000, value_bytes: 200 });
     keys.fill(&cluster).await;
@@ -272,7 +268,6 @@ async fn many_unlimited_lists_of_many_keys_wait_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn sorted_lists_that_fit_one_at_a_time_wait_for_each_other() {
     // Each takes a little more than half of the buffers.
     let (cluster, keys) = (start_small(1).await, Keys { count: 12_000, value_bytes: 200 });
@@ -283,7 +278,6 @@ async fn sorted_lists_that_fit_one_at_a_time_wait_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn watchers_that_catch_up_over_a_huge_revision_wait_for_each_other() {
     let (cluster, keys) = (start_small(1).await, Keys { count: 30_000, value_bytes: 400 });
     keys.fill(&cluster).await;
@@ -305,7 +299,6 @@ async fn watchers_that_catch_up_over_a_huge_revision_wait_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_range_beyond_the_limit_is_deleted_in_parts_if_the_keyspace_allows_it() {
     let (cluster, keys) = (start(1).await, Keys { count: 70_000, value_bytes: 1 });
     keys.fill(&cluster).await;

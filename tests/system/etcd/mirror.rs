@@ -1,5 +1,7 @@
 //! An etcd keyspace moves to a standby cluster through `kvctl mirror`.
 
+#![cfg(feature = "full")]
+
 use std::process::Command;
 
 use quorate_proto::etcdserverpb::kv_client::KvClient;
@@ -15,7 +17,6 @@ use super::{KEYSPACE, Watch, bytes, connect, get, prepare, put, revision, start,
 use crate::cluster::membership::kvctl;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_switchover_keeps_the_keys_and_invalidates_old_revisions() {
     let (source, mut standby) = (start(1).await, prepare(1, &[]));
     standby.start_all().await;

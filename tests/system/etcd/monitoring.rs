@@ -63,6 +63,7 @@ fn raised(member_id: u64, kind: AlarmType) -> [AlarmMember; 1] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn dead_nodes_stay_members_and_a_lost_leader_shows() {
     let mut cluster = start(3).await;
     let url = |id| vec![format!("http://{}", cluster.etcd_endpoint(KEYSPACE, id))];
@@ -139,7 +140,7 @@ async fn a_standby_or_an_import_is_live_but_neither_healthy_nor_ready() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn etcdctl_reports_a_standby_as_unhealthy() {
     if !met("etcdctl_reports_a_standby_as_unhealthy", Need::Etcd) {
         return;
@@ -152,6 +153,7 @@ async fn etcdctl_reports_a_standby_as_unhealthy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_full_quota_shows_until_keys_are_deleted_and_the_alarm_is_disarmed() {
     let cluster = start(1).await;
     let node = connect(&cluster, 1);
@@ -203,7 +205,7 @@ async fn a_full_quota_shows_until_keys_are_deleted_and_the_alarm_is_disarmed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_full_disk_raises_an_alarm() {
     if !met("a_full_disk_raises_an_alarm", Need::LoopMount) {
         return;
@@ -224,7 +226,7 @@ async fn a_full_disk_raises_an_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_damaged_replica_raises_an_alarm_on_its_node() {
     let mut cluster = start_prepared(prepare(3, &["--repair-after", "0ms"])).await;
     KvClient::new(connect(&cluster, 1)).put(put("lost", "v")).await.unwrap();
@@ -242,7 +244,7 @@ async fn a_damaged_replica_raises_an_alarm_on_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn etcdctl_follows_the_remedy_for_a_full_database() {
     if !met("etcdctl_follows_the_remedy_for_a_full_database", Need::Etcd) {
         return;
@@ -299,7 +301,7 @@ impl Prometheus {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn prometheus_sees_a_nearly_full_quota_slow_syncs_and_no_leader() {
     // The series and thresholds of etcd's alerts, over a shorter time.
     const FULL: &str = "etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.95";
@@ -341,7 +343,7 @@ async fn prometheus_sees_a_nearly_full_quota_slow_syncs_and_no_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn top_names_the_address_keyspace_and_prefixes_of_puts_and_ranges() {
     let cluster = &start(3).await;
     let node = &connect(cluster, leader(cluster).await % 3 + 1);

@@ -1,5 +1,7 @@
 //! Patroni, which uses the JSON gateway, with two PostgreSQL servers.
 
+#![cfg(feature = "full")]
+
 use std::fs;
 use std::process::Command;
 
@@ -76,7 +78,6 @@ impl Member {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn patroni_elects_a_primary_and_fails_over() {
     if !met("patroni_elects_a_primary_and_fails_over", Need::Patroni) {
         return;

@@ -1,5 +1,7 @@
 //! Failures after which etcd's Go client must not repeat a write, or give up a watch.
 
+#![cfg(feature = "full")]
+
 use quorate_proto::etcdserverpb::WatchCreateRequest;
 use quorate_proto::etcdserverpb::kv_client::KvClient;
 use quorate_proto::etcdserverpb::watch_request::RequestUnion;
@@ -16,7 +18,6 @@ fn watcher() -> WatchCreateRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn without_a_majority_a_write_is_unknown_and_watchers_wait() {
     let cluster = start(3).await;
     let leader = leader(&cluster).await;
@@ -36,7 +37,6 @@ async fn without_a_majority_a_write_is_unknown_and_watchers_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn an_unread_response_is_not_reported_as_cancelled() {
     let cluster = start_prepared(prepare(1, &["--memory", "128MiB"])).await;
     let (mut kv, large) = (KvClient::new(connect(&cluster, 1)), "v".repeat(1_300_000));

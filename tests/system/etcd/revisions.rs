@@ -71,7 +71,7 @@ async fn each_change_adds_one_through_either_api_and_across_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_current_revision_outlasts_the_retention() {
     let cluster = start(1).await;
     kvctl(&cluster, &format!("keyspace alter {KEYSPACE} --retention 1s"), 0);
@@ -133,6 +133,7 @@ async fn a_watcher_without_a_revision_resumes_after_an_import() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn restores_keep_14_digits_beside_a_keyspace_that_has_16() {
     let cluster = start(1).await;
     let node = &connect(&cluster, 1);
@@ -158,6 +159,7 @@ async fn restores_keep_14_digits_beside_a_keyspace_that_has_16() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn an_import_under_an_old_name_compares_revisions_and_ends_its_watches() {
     let cluster = start(1).await;
     let (node, path) = (&connect(&cluster, 1), cluster.directory().join("saved.db"));

@@ -1,5 +1,7 @@
 //! A large keyspace under full load, in which a follower restarts.
 
+#![cfg(feature = "full")]
+
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
@@ -120,7 +122,6 @@ async fn restart(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_restarted_follower_of_a_large_keyspace_catches_up_under_full_load() {
     slots::run_alone();
     let scale = Scale::from_env();

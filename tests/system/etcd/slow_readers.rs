@@ -1,5 +1,7 @@
 //! Slow readers give way before a disk reaches its reserve, and only then.
 
+#![cfg(feature = "full")]
+
 use futures::FutureExt;
 use quorate_auth::AccessRule;
 use quorate_proto::etcdserverpb::{RangeResponse, SnapshotRequest, SnapshotResponse};
@@ -71,7 +73,6 @@ async fn assert_too_slow(mut list: Streaming<RangeResponse>, so_far: Result<(), 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn slow_responses_keep_changes_only_while_the_disk_has_room() {
     if !met("slow_readers", Need::LoopMount) {
         return;
@@ -102,7 +103,6 @@ async fn slow_responses_keep_changes_only_while_the_disk_has_room() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_slow_response_gives_way_to_a_follower_that_no_majority_needs() {
     if !met("slow_readers", Need::LoopMount) {
         return;
@@ -123,7 +123,6 @@ async fn a_slow_response_gives_way_to_a_follower_that_no_majority_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_slow_snapshot_gives_up_its_temporary_file() {
     if !met("slow_readers", Need::LoopMount) {
         return;

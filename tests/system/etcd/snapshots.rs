@@ -133,6 +133,7 @@ async fn a_saved_keyspace_is_imported_with_its_revisions_and_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_gzipped_snapshot_is_imported_only_within_the_quota() {
     let cluster = start(1).await;
     let (node, client) = (&connect(&cluster, 1), cluster.client());
@@ -165,7 +166,7 @@ async fn a_gzipped_snapshot_is_imported_only_within_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn data_moves_from_etcd_and_back_despite_a_killed_import() {
     if !met("data_moves_from_etcd_and_back_despite_a_killed_import", Need::Etcd) {
         return;

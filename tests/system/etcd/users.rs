@@ -97,7 +97,7 @@ async fn commands_have_etcds_meaning_or_fail() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_permission_covers_only_its_keys_in_this_keyspace() {
     let (cluster, _) = start(&[]).await.unwrap();
     let (mut root, tls) =
@@ -136,7 +136,7 @@ async fn a_permission_covers_only_its_keys_in_this_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn simultaneous_logins_all_succeed_but_guesses_are_throttled() {
     let (_cluster, node) = start(&[]).await.unwrap();
     try_join_all((0..30).map(|_| login(&node, PASSWORD))).await.unwrap();
@@ -147,7 +147,7 @@ async fn simultaneous_logins_all_succeed_but_guesses_are_throttled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_token_in_use_outlasts_its_lifetime_only_with_the_setting() {
     let outlasts = async |setting: &str| {
         let (cluster, node) = start(&["--login-ttl=6s", setting]).await.unwrap();

@@ -72,7 +72,7 @@ async fn progress_follows_the_events_and_large_revisions_are_fragmented() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_stream_that_requires_a_leader_ends_without_one() {
     let mut cluster = start(3).await;
     let node = connect(&cluster, 1);

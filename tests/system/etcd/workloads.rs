@@ -1,5 +1,7 @@
 //! The harness's workloads through the etcd API, under faults.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use quorate_checker::Verdict;
@@ -19,13 +21,11 @@ async fn check(workload: Workload) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn registers_are_linearizable() {
     check(Workload::Register).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn watchers_miss_nothing_and_lists_are_snapshots() {
     check(Workload::Coordination(Subject::Watch)).await;
 }

@@ -49,7 +49,7 @@ async fn other_sites_are_refused_and_values_are_never_pages() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_user_sees_only_its_keys_and_none_without_a_quorum() {
     let Some((mut cluster, [plain, _two, _three])) = prepare(&[]) else { return };
     let audit = cluster.directory().join("audit");

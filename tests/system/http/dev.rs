@@ -1,5 +1,7 @@
 //! The console of `kvnode dev`, and the playground's controls.
 
+#![cfg(feature = "full")]
+
 use std::net::TcpListener;
 use std::process::Command;
 

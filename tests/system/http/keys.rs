@@ -101,7 +101,7 @@ async fn keys_have_etags_conditions_and_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_part_of_a_value_is_never_written() {
     let Some((mut cluster, [node])) = prepare(&[]) else { return };
     cluster.start_all().await;
@@ -160,7 +160,7 @@ fn list(node: &Curl, query: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_listing_is_the_same_at_every_page_size() {
     let Some((mut cluster, [node])) = prepare(&["--default-retention=10m"]) else { return };
     cluster.start_all().await;
@@ -194,6 +194,7 @@ async fn a_listing_is_the_same_at_every_page_size() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn every_unary_method_is_described_and_passes_the_middleware() {
     let Some((mut cluster, [node])) = prepare(&[]) else { return };
     cluster.start_all().await;

@@ -16,7 +16,7 @@ fn top(cluster: &Cluster) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn kvctl_prints_activity_and_events_and_a_bundle_without_keys() {
     let Some((mut cluster, [one, two, _three])) = prepare(&[]) else { return };
     cluster.start_all().await;
@@ -109,6 +109,7 @@ async fn a_crdt_is_read_at_the_chosen_replica_or_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_forwarded_request_counts_once_and_a_slow_one_is_logged_with_its_trace_id() {
     let Some((mut cluster, nodes)) = prepare::<3>(&[]) else { return };
     cluster.start_all().await;

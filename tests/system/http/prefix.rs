@@ -1,5 +1,7 @@
 //! Deletion by prefix.
 
+#![cfg(feature = "full")]
+
 use std::fs;
 
 use quorate_client::txn;
@@ -52,7 +54,6 @@ async fn a_prefix_of_any_size_is_deleted_but_not_by_accident() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn users_have_their_own_prefixes_and_idempotency_keys() {
     let Some((mut cluster, [plain])) = prepare(&[]) else { return };
     let audit = cluster.directory().join("audit");

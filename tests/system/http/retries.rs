@@ -145,7 +145,7 @@ async fn any_revision_matches_below_cluster_version_8() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_status_warns_of_a_full_table() {
     // The table of version 7 is the quickest to fill.
     let Some((mut cluster, [node])) = prepare(&["--feature-level=7"]) else { return };
@@ -166,6 +166,7 @@ async fn the_status_warns_of_a_full_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn keys_outlast_a_split_a_failover_and_a_restart() {
     let Some((mut cluster, nodes)) = prepare::<3>(&[]) else { return };
     cluster.start_all().await;

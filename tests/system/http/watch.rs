@@ -69,6 +69,7 @@ fn resuming(node: &Curl, stream: &Reply) -> Curl {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn an_event_source_outlasts_a_restart_and_stops_at_the_end() {
     let Some((mut cluster, [node, _two, _three])) = prepare(&["--default-retention=10m"]) else {
         return;

@@ -1,5 +1,7 @@
 //! Grants in keyspaces, what each principal sees of them, and their audit lines.
 
+#![cfg(feature = "full")]
+
 use quorate_client::api::{Grant, Right};
 use quorate_tests::cluster::{ADMIN, TIMEOUT};
 use quorate_tests::{Cluster, ClusterOptions, until_async};

@@ -29,7 +29,7 @@ async fn open_session(cluster: &Cluster, keyspace: &str) -> WriteSession {
 
 /// One of the four nodes has no replica of the meta group, and one has none of the shard.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_node_follows_a_keyspace_that_is_dropped_and_created_again() {
     let mut cluster = Cluster::start(ClusterOptions::of(4, 1, &[])).await;
     let client = cluster.client();
@@ -77,7 +77,7 @@ async fn every_node_follows_a_keyspace_that_is_dropped_and_created_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_that_missed_the_creation_of_a_keyspace_serves_it() {
     let cluster = Cluster::start(ClusterOptions::of(4, 1, &[])).await;
     let meta = cluster.newest_map().await.expect("a map").meta_replicas;

@@ -51,6 +51,7 @@ fn will_delete(cluster: &Cluster, id: u64, replicas: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn each_partitioner_works_from_the_command_line() {
     let mut cluster = start(3, 1, &[]).await;
     kvctl(&cluster, "keyspace create logs --partition range --split-at g,p", 0);
@@ -130,7 +131,7 @@ pub async fn bad_input_and_dry_runs_change_nothing(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_node_sees_a_change_as_soon_as_it_returns() {
     // Node 4 is outside the meta group, and has to fetch each map.
     let cluster = start(4, 1, &[]).await;
@@ -153,7 +154,7 @@ async fn every_node_sees_a_change_as_soon_as_it_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_full_quota_clears_by_itself_after_deletes() {
     let cluster = start(1, 1, &[]).await;
     kvctl(&cluster, "keyspace create a --shards 2 --max-bytes 1KiB", 0);
@@ -176,7 +177,7 @@ async fn a_full_quota_clears_by_itself_after_deletes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_with_an_old_map_acknowledges_nothing_for_a_reused_name() {
     let options = ClusterOptions { network: Network::Proxies, ..ClusterOptions::of(3, 1, &[]) };
     let cluster = Cluster::start(options).await;
@@ -202,7 +203,7 @@ async fn a_node_with_an_old_map_acknowledges_nothing_for_a_reused_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_voter_that_missed_the_creation_catches_up_and_a_wiped_one_gets_a_new_id() {
     let mut cluster = start(4, 1, &["--repair-after=0ms"]).await;
     for id in 2..=4 {
@@ -235,6 +236,7 @@ async fn a_voter_that_missed_the_creation_catches_up_and_a_wiped_one_gets_a_new_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_new_meta_leader_completes_a_creation_and_a_drop() {
     let mut cluster = start(3, 1, &[]).await;
     let create = CreateKeyspaceRequest { name: "a".into(), ..Default::default() };
@@ -268,7 +270,7 @@ async fn a_new_meta_leader_completes_a_creation_and_a_drop() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_drop_ends_moves_and_splits_and_can_be_forced_without_a_majority() {
     let mut cluster = start(3, 1, &["--move-rate=1MiB"]).await;
     kvctl(&cluster, "node label 3 site=edge", 0);

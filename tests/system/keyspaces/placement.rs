@@ -1,5 +1,7 @@
 //! Real nodes keep each keyspace where its placement says, through changes and failures.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeSet;
 
 use quorate_proto::v1::{ClusterMap, MapShard};
@@ -66,7 +68,6 @@ async fn a_pinned_partition_follows_its_placement() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_repair_is_stuck_until_a_node_has_the_required_labels() {
     let mut cluster = start_in(&["eu", "eu", "eu", "us"], &["--repair-after=1s"]).await;
     kvctl(&cluster, "keyspace create users --shards 1 --place region=eu", 0);
@@ -91,7 +92,6 @@ async fn a_repair_is_stuck_until_a_node_has_the_required_labels() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn read_replicas_return_after_a_split_and_a_lost_node() {
     let mut cluster = start_in(&["eu", "eu", "eu", "us"], &["--repair-after=2s"]).await;
     kvctl(&cluster, "keyspace create users --shards 1 --place region=eu --readers region=us:1", 0);
@@ -121,7 +121,6 @@ async fn read_replicas_return_after_a_split_and_a_lost_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn leadership_follows_the_leader_labels() {
     let cluster = start_in(&["eu", "eu", "eu", "us"], &[]).await;
     kvctl(&cluster, "keyspace create users --shards 1 --place region=eu", 0);

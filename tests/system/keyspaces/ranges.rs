@@ -95,7 +95,7 @@ async fn start(nodes: u64, arguments: &[&str]) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_scan_opens_only_the_shards_that_it_reaches() {
     // With one replica, each node reads some shards remotely.
     let cluster = start(3, &["--replicas=1"]).await;
@@ -162,7 +162,7 @@ async fn scans_return_each_key_once_through_splits_and_merges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn splits_and_merges_follow_the_rules_of_the_partitioner() {
     let cluster = start(1, &[]).await;
     let logs = Keyspace::create(&cluster, "logs", "range --split-at g");
@@ -208,7 +208,7 @@ async fn splits_and_merges_follow_the_rules_of_the_partitioner() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_large_shard_splits_unless_one_tag_fills_it() {
     let cluster = start(1, &["--shard-split-bytes=1MiB"]).await;
     let logs = Keyspace::create(&cluster, "logs", "range --split-at g");
@@ -221,7 +221,7 @@ async fn a_large_shard_splits_unless_one_tag_fills_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn read_replicas_return_after_a_split_and_a_merge() {
     let cluster = start(4, &[]).await;
     kvctl(&cluster, "node label 4 region=us", 0);
@@ -248,7 +248,7 @@ async fn read_replicas_return_after_a_split_and_a_merge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_hot_key_or_ascending_keys_cause_no_endless_splits() {
     let cluster = start(1, &["--shard-split-load=5"]).await;
     let events = Keyspace::create(&cluster, "events", "round-robin --lanes 1");
@@ -281,7 +281,7 @@ async fn a_hot_key_or_ascending_keys_cause_no_endless_splits() {
 
 /// Prints the median latency of a 100-key prefix scan over 64 range shards and 64 hash shards.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_prefix_scan_is_faster_by_range_than_by_hash() {
     slots::run_alone();
     let cluster = start(3, &[]).await;

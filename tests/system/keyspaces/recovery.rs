@@ -50,7 +50,7 @@ async fn fill_and_split_lane(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn keyspaces_survive_a_restart_a_snapshot_and_a_recovery() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     kvctl(&cluster, "keyspace create logs --partition range --split-at secret-4", 0);
@@ -103,7 +103,7 @@ fn start_in_region(cluster: &mut Cluster, id: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_recovery_uses_read_replicas_and_breaks_required_labels_only_on_request() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
     (1..=3).for_each(|id| start_in_region(&mut cluster, id));

@@ -159,7 +159,7 @@ async fn ack_all_never_means_the_leader_alone() {
 
 /// MongoDB 3.6 let causal sessions depend on writes that were later rolled back.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn an_early_answer_carries_no_token() {
     let mut it = Fixture::start(3, with_async_lag(RPC_TIMEOUT)).await;
     let (early, session) = (put("a", AckLevel::Leader), it.session().await);
@@ -199,7 +199,7 @@ async fn an_early_answer_carries_no_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_failover_loses_at_most_the_async_lag_and_flush_reports_it() {
     let lag = Duration::from_millis(300);
     let mut it = Fixture::start(3, with_async_lag(lag)).await;
@@ -279,7 +279,7 @@ async fn measure(mut request: impl AsyncFnMut()) -> Latency {
 
 /// Prints the latency of each level, with a round trip of 20 ms between nodes.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn early_writes_and_local_reads_avoid_the_round_trip() {
     slots::run_alone();
     let it = Fixture::start(READER, with_async_lag(Duration::from_secs(1))).await;

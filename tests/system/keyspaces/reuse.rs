@@ -1,11 +1,12 @@
 //! A keyspace accepts nothing that a dropped one of its name has issued.
 
+#![cfg(feature = "full")]
+
 use quorate_proto::v1::{OpenSessionRequest, PutRequest, WriteSession};
 
 use crate::cluster::membership::{kvctl, says, start};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn fences_leases_sessions_and_watch_positions_end_with_their_keyspace() {
     let cluster = start(1, 1, &[]).await;
     let run = |command: &str, code| kvctl(&cluster, &format!("-k a {command}"), code);
@@ -32,7 +33,6 @@ async fn fences_leases_sessions_and_watch_positions_end_with_their_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_cut_of_a_dropped_keyspace_does_not_read_as_empty() {
     let cluster = start(3, 1, &[]).await;
     for (name, kind) in

@@ -1,5 +1,7 @@
 //! kvctl's key commands in each kind of keyspace, and at each acknowledgement level.
 
+#![cfg(feature = "full")]
+
 use quorate_tests::{Cluster, ClusterOptions};
 
 /// Runs kvctl, checks its exit code, and returns its standard output and error.
@@ -17,7 +19,6 @@ fn assert_contains(text: &str, part: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn key_commands_work_in_every_kind_of_keyspace() {
     let cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let ok = |line: &str| run(&cluster, line, "", 0).0;
@@ -62,7 +63,6 @@ async fn key_commands_work_in_every_kind_of_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn receipts_state_the_levels_of_the_flags_and_of_the_keyspace() {
     let cluster = Cluster::start(ClusterOptions::of(3, 1, &[])).await;
     let stderr = |line: &str| run(&cluster, line, "", 0).1;

@@ -1,5 +1,7 @@
 //! The harness's workloads in named keyspaces. The suite `jepsen` runs more combinations.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use quorate_checker::{Ack, Verdict};
@@ -22,14 +24,12 @@ async fn valid_run(plan: Plan) -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn appends_are_applied_once_and_in_order_while_their_lane_splits() {
     let outcome = valid_run(Plan::new(Workload::Stream, vec![FaultKind::Split], seed())).await;
     assert_eq!(outcome.reshardings, Reshardings { splits: 1, merges: 0 });
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn transfers_stay_atomic_while_shards_split_and_merge_by_themselves() {
     let plan = Plan::new(Workload::Bank, vec![FaultKind::KillLeader], seed());
     let outcome = valid_run(Plan { auto_reshard: true, ..plan }).await;

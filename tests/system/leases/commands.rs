@@ -106,7 +106,7 @@ async fn the_basic_commands_work_without_options() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_write_takes_a_lease_and_a_fence() {
     let sh = Shell::start().await;
     sh.write("batch", r#"{"op": "put", "key": "k4", "value": "v"}"#);
@@ -149,7 +149,7 @@ async fn every_write_takes_a_lease_and_a_fence() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_nested_kvctl_inherits_the_endpoints_keyspace_and_certificates() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
     cluster.secure();
@@ -165,7 +165,7 @@ async fn a_nested_kvctl_inherits_the_endpoints_keyspace_and_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn options_that_cannot_apply_are_rejected() {
     let sh = Shell::start().await;
     sh.ok("kvctl keyspace create votes --type counter --shards 1");

@@ -1,5 +1,7 @@
 //! The harness's workload for leases and locks.
 
+#![cfg(feature = "full")]
+
 use quorate_checker::Verdict;
 use quorate_checker::coordination::Subject;
 use quorate_harness::faults::FaultKind::{KillLeader, Merge, PauseLeader, Split};
@@ -13,7 +15,6 @@ async fn a_fenced_counter_stays_exact_while_holders_pause_and_leaders_fail() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn without_fences_paused_holders_lose_increments() {
     let plan = Plan { unfenced: true, ..short_plan(Subject::Lock, Vec::new()) };
     let report = expect_verdict(&plan, Verdict::Violation).await;

@@ -1,6 +1,8 @@
 //! The Docker Compose cluster, tested from the host: build, load, leader failure, a partition with
 //! an address change, and a full restart.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -33,7 +35,6 @@ const BASE: &str = "quorate-build-base";
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
-#[ignore = "full tier"]
 fn the_cluster_of_containers() {
     if !met("the_cluster_of_containers", Need::Docker) {
         return;

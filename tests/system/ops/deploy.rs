@@ -259,7 +259,7 @@ fn promtool(arguments: &[&str]) -> Output {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn promtool_takes_the_files_and_each_alert_fires_and_stays_silent() {
     if !met("promtool_takes_the_files_and_each_alert_fires_and_stays_silent", Need::Promtool) {
         return;
@@ -387,7 +387,7 @@ fn start(cluster: &Cluster, id: u64, socket: Option<&Path>) -> WatchedProcess {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_notifies_its_service_manager() {
     let mut cluster = Cluster::prepare(ClusterOptions { shards: 2, ..ClusterOptions::default() });
     let path = cluster.directory().join("notify");

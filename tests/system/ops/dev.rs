@@ -1,5 +1,7 @@
 //! `kvnode dev` on a terminal: its printed commands, node restarts and data persistence.
 
+#![cfg(feature = "full")]
+
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Output};
@@ -69,7 +71,6 @@ fn with_tls_the_printed_lines_get_in_and_no_others() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn a_restart_after_a_split_counts_the_new_shards() {
     let (home, ports) = (tempfile::tempdir().expect("a directory"), lease_at(&DISTANCES));
     for shards in [8, 9] {
@@ -134,7 +135,6 @@ fn until_status(dev: &mut WatchedProcess, node: &str, said: &str, led: &str) {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn a_user_breaks_and_mends_a_cluster_from_its_terminal() {
     let home = tempfile::tempdir().expect("a directory");
     let ports = lease_at(&DISTANCES);
@@ -203,7 +203,6 @@ fn a_user_breaks_and_mends_a_cluster_from_its_terminal() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn ctrl_c_ends_the_nodes_in_order() {
     if !met("ctrl_c_ends_the_nodes_in_order", Need::Setsid) {
         return;
@@ -247,7 +246,6 @@ fn killed_itself_it_leaves_no_node_and_loses_nothing() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn a_port_that_is_taken_is_a_sentence_and_exit_13() {
     let home = tempfile::tempdir().expect("a directory");
     let ports = lease_at(&DISTANCES);

@@ -103,7 +103,7 @@ fn quick_start() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn deployment_and_kvctl() {
     let mut shell = Shell::new();
     shell.run("docs/deployment.md");
@@ -113,7 +113,7 @@ fn deployment_and_kvctl() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn http_api() {
     if !met("http_api", Need::Curl) {
         return;
@@ -126,19 +126,19 @@ fn http_api() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn discovery() {
     Shell::new().run("docs/discovery.md");
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn keyspaces() {
     follow_with_curl("keyspaces", &["docs/keyspaces.md"]);
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn single_node() {
     let mut shell = Shell::new();
     let start = "kvnode start --data-dir d --listen";
@@ -161,7 +161,7 @@ fn configuration() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn tutorial_and_concepts() {
     let mut dev = Dev::start();
     dev.follow("docs/tutorial.md");
@@ -170,7 +170,7 @@ fn tutorial_and_concepts() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn one_after_another() {
     let needs = [Need::Curl, Need::Etcd, Need::PythonGrpc];
     if needs.into_iter().all(|need| met("one_after_another", need)) {
@@ -207,7 +207,7 @@ fn api_from_python() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn api_from_grpcurl() {
     if met("api_from_grpcurl", Need::Grpcurl) {
         cluster().run_with("docs/api.md", |_, heading| heading == "grpcurl");
@@ -229,19 +229,19 @@ fn rust_examples_are_the_compiled_ones() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn transactions_and_expiry() {
     follow_with_curl("transactions_and_expiry", &["docs/transactions.md", "docs/expiry.md"]);
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn leases_and_watch() {
     follow_with_curl("leases_and_watch", &["docs/leases.md", "docs/watch.md"]);
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn transactions_from_rust() {
     let mut shell = cluster();
     shell.expect("kvctl put a 100", &["OK"]);
@@ -265,7 +265,7 @@ async fn transactions_from_rust() {
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn crdt() {
     if !met("crdt", Need::Curl) {
         return;
@@ -278,7 +278,7 @@ async fn crdt() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn etcd_api() {
     if !met("etcd_api", Need::Etcd) {
         return;
@@ -295,7 +295,7 @@ fn etcd_api() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn security() {
     let mut shell = Shell::new();
     shell.expect("export QUORATE_SHARDS=8", &[]);
@@ -304,7 +304,7 @@ fn security() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn operations() {
     let mut shell = cluster();
     shell.expect("kvctl put greeting hello", &["OK"]);
@@ -318,7 +318,7 @@ fn operations() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn recovery() {
     let mut shell = cluster();
     shell.expect("kvctl put greeting hello && kvctl verify", &["OK"]);
@@ -337,7 +337,7 @@ fn recovery() {
 }
 
 #[test]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 fn disaster_recovery() {
     let mut shell = cluster();
     shell.run_with("docs/backups.md", |shell, heading| {
@@ -372,6 +372,7 @@ fn every_user_page_with_commands_has_a_test() {
 
 /// Covers what is not executed: commands in the prose and in skipped blocks.
 #[test]
+#[cfg(feature = "full")]
 fn subcommands_and_flags_exist() {
     let mut cache = BTreeMap::new();
     let mut help_of = |words: &[&str]| -> String {

@@ -1,6 +1,8 @@
 //! Keys that are due together expire even if they exceed the burst of `--expiry-rate`.
 //! `kvbench expiry` measures how long that takes, and what it costs other writes.
 
+#![cfg(feature = "full")]
+
 use std::time::{Duration, Instant};
 
 use quorate_tests::cluster::TIMEOUT;
@@ -12,7 +14,6 @@ const BATCHES: u64 = 60;
 const BATCH_KEYS: u64 = 100;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn thousands_of_keys_that_are_due_together_expire() {
     let cluster = Cluster::start(ClusterOptions::of(3, SHARDS, &["--expiry-rate", "500"])).await;
     let (client, deadline) = (cluster.client(), Instant::now() + Duration::from_secs(10));

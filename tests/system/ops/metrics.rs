@@ -360,6 +360,7 @@ async fn stand_still(cluster: &Cluster, seen: &mut Seen) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn every_registered_metric_moves() {
     // Little memory makes short logs, and an idle client is soon asked to leave.
     let arguments =
@@ -455,7 +456,7 @@ pub async fn wait_for(cluster: &Cluster, series: &str, holds: impl Fn(f64) -> bo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn metrics_follow_a_transaction_that_blocks_an_expiry() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, SHARDS, &[]));
     use_seeded(&mut cluster);
@@ -492,7 +493,7 @@ async fn metrics_follow_a_transaction_that_blocks_an_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_shard_that_cannot_be_split_is_reported_until_it_shrinks() {
     let cluster = Cluster::start(ClusterOptions::of(3, 1, &["--shard-split-bytes=1MiB"])).await;
     let (client, series) = (cluster.client(), r#"sharding_problems{kind="oversized_shard"}"#);
@@ -509,7 +510,7 @@ async fn a_shard_that_cannot_be_split_is_reported_until_it_shrinks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_log_time_ahead_of_the_clock_is_reported() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, SHARDS, &[]));
     cluster.start_node_with(1, &["--clock-offset-ms", "3600000"]);

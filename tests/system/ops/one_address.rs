@@ -1,5 +1,7 @@
 //! A client that reaches one node, while the advertised addresses never complete a connection.
 
+#![cfg(feature = "full")]
+
 use std::net::TcpListener;
 
 use quorate_tests::cluster::{Certificates, TIMEOUT};
@@ -20,7 +22,6 @@ fn kvctl(cluster: &Cluster, line: &str) -> (Option<i32>, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn one_address_serves_requests_and_the_status_of_every_node() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 3, &[]));
     // The TLS handshake is part of connecting.
@@ -65,7 +66,6 @@ async fn one_address_serves_requests_and_the_status_of_every_node() {
 
 /// As in a container of the Compose file, where only the address of its own node works.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn one_advertised_address_serves_the_status_of_every_node() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
     let unused = lease(2);

@@ -49,7 +49,7 @@ async fn a_forming_node_says_why_and_kvctl_waits_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_is_caught_up_once_it_has_every_link_and_entry_and_then_stays_so() {
     let options = ClusterOptions { network: Network::Proxies, ..ClusterOptions::of(3, 1, &[]) };
     let mut cluster = Cluster::start(options).await;
@@ -85,7 +85,7 @@ async fn a_node_is_caught_up_once_it_has_every_link_and_entry_and_then_stays_so(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_serves_with_one_cut_link_and_not_without_any() {
     let options = ClusterOptions { network: Network::Proxies, ..ClusterOptions::of(3, 1, &[]) };
     let (mut cluster, port) = (Cluster::prepare(options), lease(1).remove(0));
@@ -122,7 +122,7 @@ async fn a_node_serves_with_one_cut_link_and_not_without_any() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_shard_without_a_majority_holds_back_a_rollout_but_not_a_restart() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(5, 5, &[]));
     cluster.set_env(1, "QUORATE_ROLLOUT_ID", "first");

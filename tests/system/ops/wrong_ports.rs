@@ -1,12 +1,13 @@
 //! kvctl with another of a node's ports as its endpoint.
 
+#![cfg(feature = "full")]
+
 use std::process::Command;
 
 use quorate_tests::ports::lease;
 use quorate_tests::{Cluster, ClusterOptions, binaries};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn each_other_port_says_what_it_serves_and_which_to_use() {
     let (mut cluster, ports) = (Cluster::prepare(ClusterOptions::of(1, 1, &[])), lease(1));
     cluster.serve_etcd("k8s");

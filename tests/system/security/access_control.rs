@@ -106,7 +106,7 @@ async fn assert_refused(cluster: &Cluster, strangers: &[Stranger], reason: Reaso
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_call_is_refused_to_who_may_not_make_it() {
     let (cluster, other) = tokio::join!(start(&[]), start_with(ClusterOptions::of(1, 1, &[])));
     let ruled: BTreeSet<String> = RULES.iter().map(|rule| rule.path.to_owned()).collect();

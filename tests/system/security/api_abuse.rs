@@ -1,5 +1,7 @@
 //! A client that abuses the API (`protocol/attack.py`) does not affect other clients.
 
+#![cfg(feature = "full")]
+
 use std::process::Command;
 
 use quorate_tests::binaries;
@@ -53,7 +55,6 @@ async fn attack(case: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_reused_sequence_is_refused_and_ends_no_leader() {
     if met("a_reused_sequence_is_refused_and_ends_no_leader", Need::PythonH2) {
         attack("reuse").await;
@@ -61,7 +62,6 @@ async fn a_reused_sequence_is_refused_and_ends_no_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn calls_given_up_together_cost_no_connection() {
     if met("calls_given_up_together_cost_no_connection", Need::PythonH2) {
         attack("cancel").await;
@@ -69,7 +69,6 @@ async fn calls_given_up_together_cost_no_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn half_sent_requests_and_unread_answers_take_no_memory() {
     if met("half_sent_requests_and_unread_answers_take_no_memory", Need::PythonH2) {
         attack("memory").await;
@@ -77,7 +76,6 @@ async fn half_sent_requests_and_unread_answers_take_no_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_scan_that_is_not_read_refuses_no_writer() {
     if met("a_scan_that_is_not_read_refuses_no_writer", Need::PythonH2) {
         attack("unread-scan").await;
@@ -85,7 +83,6 @@ async fn a_scan_that_is_not_read_refuses_no_writer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn one_client_does_not_fill_the_sessions_of_others() {
     if met("one_client_does_not_fill_the_sessions_of_others", Need::PythonH2) {
         attack("sessions").await;

@@ -1,5 +1,7 @@
 //! Reloading credentials, and credential files as Windows saves them.
 
+#![cfg(feature = "full")]
+
 use std::fs::{self, File};
 use std::process::Command;
 
@@ -21,7 +23,6 @@ fn windows(line: &str) -> [Vec<u8>; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_reload_command_of_the_unit_keeps_a_node_serving() {
     let mut cluster = one_node(&[]).await;
     let unit = include_str!("../../../deploy/systemd/kvnode.service");
@@ -37,7 +38,6 @@ async fn the_reload_command_of_the_unit_keeps_a_node_serving() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_revocation_list_that_goes_back_is_in_the_status_and_the_log() {
     let cluster = one_node(&[]).await;
     let (admin, file) = (cluster.admin().expect("TLS"), cluster.directory().join("certs/ca.crl"));
@@ -53,7 +53,6 @@ async fn a_revocation_list_that_goes_back_is_in_the_status_and_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn jwks_and_token_files_from_windows_work() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     let keys = r#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "KEY"}]}"#;
@@ -78,7 +77,6 @@ async fn jwks_and_token_files_from_windows_work() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn password_files_from_windows_work() {
     // In UTF-16, this letter contains the byte of a line feed.
     const PASSWORD: &str = "correct \u{10a} horse";

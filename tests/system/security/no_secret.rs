@@ -93,7 +93,7 @@ fn initial_cluster(ports: &[Port]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_first_command_line_starts_a_cluster_that_can_get_a_secret() {
     let site = Site::new();
     let without = initial_cluster(&site.clients);
@@ -141,7 +141,7 @@ async fn the_first_command_line_starts_a_cluster_that_can_get_a_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_node_with_a_secret_rejects_members_without_one() {
     let site = Site::new();
     let start = |id: usize, more: &str| {

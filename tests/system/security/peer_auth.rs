@@ -45,7 +45,7 @@ fn link(content: link_request::Content) -> LinkRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_stranger_with_every_number_of_a_node_changes_nothing() {
     let mut cluster = Cluster::start(options()).await;
     let client = cluster.client();
@@ -230,7 +230,7 @@ const CROWD: usize = 200;
 
 /// A crowd that connects, begins a question and never proves anything.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn strangers_take_no_places_of_nodes() {
     let mut cluster = Cluster::start(options()).await;
     cluster.kill(3);
@@ -257,7 +257,7 @@ async fn strangers_take_no_places_of_nodes() {
 
 /// What the listener for clients has of the contract between nodes: nothing.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn nodes_are_not_served_where_clients_are() {
     let cluster = Cluster::start(options()).await;
     let mut wrong = PeerClient::new(cluster.channel(1));

@@ -1,5 +1,7 @@
 //! A node keeps serving while clients abuse TLS and HTTP/2.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +15,6 @@ use tonic::client::Grpc;
 use super::start_with;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn strangers_that_watch_the_health_keep_no_client_out() {
     let cluster = start_with(ClusterOptions::of(1, 1, &["--max-connections=8"])).await;
     let mut watches = Vec::new();
@@ -29,7 +30,6 @@ async fn strangers_that_watch_the_health_keep_no_client_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn floods_bombs_and_silence_cost_a_node_little() {
     if !met("floods_bombs_and_silence_cost_a_node_little", Need::PythonH2) {
         return;

@@ -1,5 +1,7 @@
 //! Replacing the cluster secret by rolling restarts.
 
+#![cfg(feature = "full")]
+
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
@@ -32,7 +34,6 @@ async fn roll(cluster: &mut Cluster, flags: &[&str], write: &IncrementRequest, n
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn nodes_and_sessions_work_at_every_step() {
     let mut cluster = start(&[]).await;
     cluster.enable_auth().await;

@@ -78,6 +78,7 @@ async fn time_of_ten_refusals(is_served: impl AsyncFn() -> bool) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_principal_at_ten_times_its_share_is_throttled() {
     // A debug build on a busy machine may be too slow to exceed a larger share.
     assert_throttled(&FLOODER, 20, 1).await;

@@ -25,7 +25,7 @@ use quorate_transport::*;
 use super::{HOUR, SHARDS, assert_has, kvctl, start};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_user_of_a_prefix_loses_nothing_through_kills_and_new_authorities() {
     for workload in [Workload::Register, Workload::Scan] {
         let faults = vec![FaultKind::Rotate, FaultKind::KillLeader, FaultKind::KillAll];
@@ -89,7 +89,7 @@ async fn a_new_certificate_drops_no_connection_and_a_revoked_one_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_running_cluster_gets_tls_and_without_a_migration_no_node_joins_the_other_kind() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, SHARDS, &[])).await;
     let plain = cluster.client();
@@ -178,7 +178,7 @@ impl PeerMarkStore for Deaf {
 
 /// Who has taken over node 3 has the secret too.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_secret_and_the_certificate_of_one_node_do_not_speak_for_another() {
     let mut cluster = start(&[]).await;
     let map = cluster.client().map().await.expect("the map");

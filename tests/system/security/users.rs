@@ -1,5 +1,7 @@
 //! Users and permissions over the lifetime of a cluster.
 
+#![cfg(feature = "full")]
+
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -33,7 +35,6 @@ async fn until_read_ends(cluster: &Cluster, id: u64, token: &str, end: Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn an_operator_and_a_user_at_the_command_line() {
     let mut cluster = start(&["--log-level=info,quorate_service=debug,quorate_auth=debug"]).await;
     let (admin, bare) = (cluster.admin().expect("TLS"), anonymous(&cluster));
@@ -135,7 +136,6 @@ async fn checked_guesses(node: tonic::transport::Channel) -> u64 {
 
 /// It runs alone, because slow hashes would keep the guesses below the limit by themselves.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn most_of_a_burst_of_guesses_is_throttled() {
     quorate_tests::slots::run_alone();
     let cluster = start_with(ClusterOptions::of(1, SHARDS, &[])).await;
@@ -188,7 +188,6 @@ async fn a_revocation_holds_within_the_lease_on_a_node_that_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_session_is_of_no_use_to_another_principal_at_any_node() {
     let cluster = start(&[]).await;
     for user in ["ada", "bob"] {
@@ -240,7 +239,6 @@ async fn a_session_is_of_no_use_to_another_principal_at_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn an_empty_argument_that_widens_a_command_works_with_a_warning() {
     let cluster = start(&[]).await;
     cluster.change_auth(Change::AddRole("app".into())).await;
@@ -264,7 +262,6 @@ fn kvnode(cluster: &Cluster, id: u64, command: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_that_joins_or_is_recovered_is_never_open() {
     // Without --client-ca, so that only users keep a stranger out.
     let mut cluster = Cluster::start(ClusterOptions::of(3, SHARDS, &[])).await;
@@ -306,7 +303,6 @@ async fn a_node_that_joins_or_is_recovered_is_never_open() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_reset_needs_the_disks_of_a_majority() {
     let mut cluster = start(&["--auth-lease=2s"]).await;
     cluster.enable_auth().await;

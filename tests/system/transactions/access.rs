@@ -1,5 +1,7 @@
 //! Permissions, session owners and audit lines of transactions.
 
+#![cfg(feature = "full")]
+
 use std::assert_matches;
 
 use quorate_client::api::change_auth_request::Change;
@@ -10,7 +12,6 @@ use super::*;
 use crate::security::{client_of, owns};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn rights_cover_nested_branches_previous_values_leases_and_open_ranges() {
     let mut cluster = prepare(1);
     let audit = cluster.directory().join("audit");
@@ -91,7 +92,6 @@ async fn check_leases_and_fences(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_transaction_stays_private_and_outlives_its_user() {
     let (mut cluster, keys) = (prepare(1), accounts("a/"));
     cluster.secure();

@@ -1,5 +1,7 @@
 //! What other requests do when they meet an intent.
 
+#![cfg(feature = "full")]
+
 use quorate_client::txn::CommitResponseExt;
 use quorate_proto::v1::{
     AckLevel, CancelResult, GetRequest, Outcome, PutRequest, ReadLevel, Reason,
@@ -10,7 +12,6 @@ use super::sessions::cancel;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_get_waits_for_an_intent() {
     let cluster = start(3).await;
     let (client, keys) = (cluster.client(), accounts("read"));
@@ -35,7 +36,6 @@ async fn a_get_waits_for_an_intent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn kvctl_shows_a_blocked_transaction_and_its_waiter() {
     let cluster = start(1).await;
     let (client, keys) = (cluster.client(), accounts("held"));
@@ -72,7 +72,6 @@ async fn kvctl_shows_a_blocked_transaction_and_its_waiter() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_long_queue_refuses_more_transactions_and_lets_other_keys_pass() {
     let cluster = start(1).await;
     let (client, keys) = (cluster.client(), accounts("queue"));
@@ -103,7 +102,6 @@ async fn a_long_queue_refuses_more_transactions_and_lets_other_keys_pass() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_cancel_bars_a_prepared_transaction() {
     let (cluster, keys) = (start(1).await, accounts("barred"));
     let sent = in_session(&cluster, request("", transfer(&keys))).await;
@@ -118,7 +116,6 @@ async fn a_cancel_bars_a_prepared_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn ack_leader_waits_for_the_quorum_while_a_shard_has_intents() {
     let (cluster, keys) = (start(3).await, accounts("early"));
     let client = create(&cluster, "fast", "--shards 2 --async-lag 5s");

@@ -60,7 +60,7 @@ pub async fn a_transaction_beyond_a_limit_names_it_and_changes_nothing(cluster: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_full_keyspace_takes_only_reads_deletes_and_retries() {
     let cluster = start(1).await;
     let (client, keys) = (create(&cluster, "full", "--shards 2 --max-bytes 1"), accounts("quota"));
@@ -77,7 +77,7 @@ async fn a_full_keyspace_takes_only_reads_deletes_and_retries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn transactions_wait_for_the_upgrade_of_the_last_node() {
     let (mut cluster, keys) = (prepare(3), accounts("early"));
     cluster.start_node_with(3, &["--feature-level", &AUTH_LEVEL.to_string()]);
@@ -101,7 +101,7 @@ async fn transactions_wait_for_the_upgrade_of_the_last_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_log_time_far_ahead_spreads_only_once_it_is_accepted() {
     const HOUR_MS: u64 = 3_600_000;
     let mut cluster = prepare(1);

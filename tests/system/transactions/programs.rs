@@ -114,7 +114,7 @@ async fn ranges_and_nested_programs_span_shards_in_every_kind_of_keyspace() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_client_makes_progress_on_ten_accounts() {
     const CLIENTS: usize = 16;
     const ROUNDS: usize = 6;
@@ -151,7 +151,7 @@ async fn every_client_makes_progress_on_ten_accounts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_interactive_client_commits_while_the_others_keep_competing() {
     // A run wins about once in `CLIENTS` tries, and a busy machine allows only a few dozen.
     const CLIENTS: usize = 4;

@@ -52,7 +52,7 @@ pub async fn assert_keys_are_freed(within: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_coordinator_that_dies_at_any_step_commits_all_or_nothing() {
     let mut cluster = start(3).await;
     for step in ["TxnBegun", "TxnShardPrepared", "TxnPrepared"] {
@@ -66,7 +66,7 @@ async fn a_coordinator_that_dies_at_any_step_commits_all_or_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn crashes_during_an_abort_and_its_recovery_leave_no_intent() {
     let (mut cluster, keys) = (start(1).await, accounts("aborted"));
     let sent = in_session(&cluster, request("", transfer(&keys))).await;
@@ -111,7 +111,7 @@ async fn check_intents_survive(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn intents_survive_splits_and_merges() {
     let mut cluster = start(3).await;
     // The participant, the coordinator, and at last both together.
@@ -122,7 +122,7 @@ async fn intents_survive_splits_and_merges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn intents_survive_restarts_and_moves() {
     let mut cluster = start(1).await;
     check_intents_survive(&mut cluster, "restart", async |cluster| {
@@ -151,7 +151,7 @@ async fn intents_survive_restarts_and_moves() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn dropping_a_keyspace_ends_its_transactions() {
     let (cluster, keys) = (start(1).await, accounts("dropped"));
     let client = create(&cluster, "gone", "--shards 2");
@@ -168,7 +168,7 @@ async fn dropping_a_keyspace_ends_its_transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_disk_at_its_reserve_still_resolves() {
     if !met("a_disk_at_its_reserve_still_resolves", Need::LoopMount) {
         return;

@@ -1,5 +1,7 @@
 //! Shards whose nodes have no replica of each other.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use quorate_proto::v1::ListTransactionsRequest;
@@ -13,7 +15,6 @@ use super::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_lost_anchor_is_listed_and_blocks_only_its_keys_until_it_returns() {
     let mut cluster = start(3).await;
     kvctl(&cluster, "keyspace create apart --shards 2 --replicas 1", 0);
@@ -51,7 +52,6 @@ async fn a_lost_anchor_is_listed_and_blocks_only_its_keys_until_it_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_list_without_a_quorum_names_the_shards_that_may_be_stale() {
     let mut cluster = start(3).await;
     let client = cluster.client();

@@ -1,5 +1,7 @@
 //! Acknowledgement levels of transactions, and nodes without a replica.
 
+#![cfg(feature = "full")]
+
 use quorate_client::txn::CommitResponseExt;
 use quorate_proto::v1::{AckLevel, Outcome, Reason};
 
@@ -19,7 +21,6 @@ async fn check_all_voters_confirm(cluster: &Cluster, sent: CommitRequest) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn ack_all_is_delivered_refused_or_reported() {
     let mut cluster = start(3).await;
     let (client, safe) = (cluster.client(), create(&cluster, "safe", "--shards 2 --ack all"));
@@ -56,7 +57,6 @@ async fn ack_all_is_delivered_refused_or_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_without_a_replica_forwards_every_kind_of_transaction() {
     let (cluster, keys) = (start(3).await, accounts("far"));
     kvctl(&cluster, "keyspace create thin --shards 2 --replicas 1", 0);

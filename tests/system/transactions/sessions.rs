@@ -68,7 +68,7 @@ async fn a_retry_after_commit_gets_the_first_branch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_retry_gets_the_first_branch_after_a_merge_or_split() {
     let cluster = start(1).await;
     for (name, change) in [("apart", "shard merge 1 2"), ("together", "shard split 3")] {
@@ -84,7 +84,7 @@ async fn a_retry_gets_the_first_branch_after_a_merge_or_split() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_retry_gets_its_response_while_its_keys_are_locked() {
     let (cluster, keys) = (start(1).await, accounts("locked"));
     let sent = in_session(&cluster, request("", claim(&keys))).await;

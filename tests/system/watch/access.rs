@@ -1,5 +1,7 @@
 //! Permissions of watches and lock waits, for as long as they last.
 
+#![cfg(feature = "full")]
+
 use std::assert_matches;
 use std::time::Duration;
 
@@ -35,7 +37,6 @@ fn prefix(prefix: &'static str) -> WatchRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_revocation_ends_the_watches_that_it_concerns() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 2, &[]));
     let audit = cluster.directory().join("audit");
@@ -84,7 +85,6 @@ async fn a_revocation_ends_the_watches_that_it_concerns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_watch_ends_with_its_token_its_certificate_or_the_auth_lease() {
     let options = ClusterOptions::of(3, 2, &["--auth-lease=3s"]);
     let cluster = start_with(ClusterOptions { network: Network::Proxies, ..options }).await;
@@ -116,7 +116,6 @@ async fn a_watch_ends_with_its_token_its_certificate_or_the_auth_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn leases_and_lock_waits_are_checked_through_every_node() {
     let cluster = start_with(ClusterOptions::of(3, 2, &[])).await;
     set_up(&cluster).await;

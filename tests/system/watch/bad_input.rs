@@ -1,5 +1,7 @@
 //! Requests for history, leases and locks that a node must reject.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use prost::Message;
@@ -62,7 +64,6 @@ async fn assert_all_rejected(cluster: &Cluster, name: &str, reason: Reason) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn nothing_is_offered_before_the_last_node_is_upgraded() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
     cluster.start_node_with(3, &["--feature-level", &AUTH_LEVEL.to_string()]);
@@ -76,7 +77,6 @@ async fn nothing_is_offered_before_the_last_node_is_upgraded() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn invalid_requests_are_rejected_with_their_reason() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, 2, &[])).await;
     kvctl(&cluster, "keyspace create votes --shards 1 --type counter", 0);

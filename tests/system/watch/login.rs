@@ -1,5 +1,7 @@
 //! The Rust client's watches and leases outlast its login.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use quorate_client::api::change_auth_request::Change;
@@ -11,7 +13,6 @@ use tokio::time::timeout;
 const PASSWORD: &str = "correct horse";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_watch_resumes_with_a_renewed_login() {
     let cluster = Cluster::start(ClusterOptions::of(1, 2, &["--login-ttl=6s"])).await;
     let user =

@@ -63,7 +63,7 @@ async fn observe(channel: Channel, wait: Duration) -> Result<(), Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_thousand_watches_outlast_the_timeouts_and_delay_no_shutdown() {
     let mut cluster = start(&["--max-watches=1000", "--max-connection-idle=5s"]).await;
     let mut watches = Vec::new();
@@ -100,7 +100,7 @@ async fn a_thousand_watches_outlast_the_timeouts_and_delay_no_shutdown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_watch_ends_with_its_aged_connection_and_the_client_resumes_it() {
     let cluster = start(&["--max-connection-age=5s"]).await;
     let client = cluster.client();
@@ -116,7 +116,7 @@ async fn a_watch_ends_with_its_aged_connection_and_the_client_resumes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn metrics_follow_a_stalled_watch_and_a_contended_lock() {
     let cluster = start(&["--memory=128MiB"]).await;
     let client = cluster.client();

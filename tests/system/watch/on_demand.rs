@@ -37,7 +37,7 @@ async fn a_fresh_read_starts_the_history_unless_it_is_turned_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_rights_of_a_watcher_suffice() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 2, &[]));
     cluster.secure();
@@ -56,7 +56,7 @@ async fn the_rights_of_a_watcher_suffice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_watch_survives_a_merge_a_split_and_the_loss_of_its_node() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &[])).await;
     let node = cluster.leader(0).await;

@@ -1,5 +1,7 @@
 //! The times that reads and watches report and accept.
 
+#![cfg(feature = "full")]
+
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_proto::v1::{
@@ -19,7 +21,6 @@ fn now() -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_cut_of_a_fresh_read_covers_the_shards_that_it_does_not_read() {
     let cluster = start(ClusterOptions::of(1, 1, &[])).await;
     kvctl(&cluster, "keyspace create two --partition range --split-at m --retention 1h", 0);
@@ -50,7 +51,6 @@ async fn the_cut_of_a_fresh_read_covers_the_shards_that_it_does_not_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_watch_never_skips_a_write_that_follows_its_start() {
     let cluster = start(ClusterOptions::of(1, 2, &[])).await;
     let starting = |after| WatchRequest { after, ..WatchRequest::default() };
@@ -65,7 +65,6 @@ async fn a_watch_never_skips_a_write_that_follows_its_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_watch_until_now_may_start_after_the_last_write() {
     let cluster = start(ClusterOptions::of(1, 1, &[])).await;
     let after = cluster.client().put("key", "").await.unwrap().log_time + 1;
@@ -73,7 +72,6 @@ async fn a_watch_until_now_may_start_after_the_last_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_token_outlasts_the_retention_through_a_merge_with_an_idle_shard() {
     let cluster = start(ClusterOptions::of(1, 2, &[])).await;
     kvctl(&cluster, "keyspace alter default --retention 16s", 0);

@@ -75,7 +75,7 @@ async fn a_watch_survives_leader_kills_and_restarts() {
 
 /// The shards start on different nodes, so the first merge also moves one.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_watch_and_its_tokens_survive_moves_splits_and_merges() {
     let mut cluster = start(ClusterOptions::of(3, 2, &["--replicas=1"])).await;
     kvctl(&cluster, "balance off", 0);
@@ -99,7 +99,7 @@ async fn a_watch_and_its_tokens_survive_moves_splits_and_merges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_stale_replica_is_exchanged_and_an_isolated_node_ends_its_watches() {
     let options = ClusterOptions { network: Network::Proxies, ..ClusterOptions::of(3, 1, &[]) };
     let cluster = start(options).await;
@@ -120,7 +120,7 @@ async fn a_stale_replica_is_exchanged_and_an_isolated_node_ends_its_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_failed_shard_delays_only_ordered_watches() {
     let mut cluster = start(ClusterOptions::of(3, 2, &["--replicas=1"])).await;
     let (up, down) = (cluster.leader(1).await, cluster.leader(2).await);

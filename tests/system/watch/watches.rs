@@ -78,7 +78,7 @@ async fn watches_of_the_same_keys_get_the_same_events_through_a_split() {
 
 /// Idle replicas must also count as current, whether or not they have quiesced.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn idle_watches_let_shards_rest() {
     let idle = |nodes, rest: &'static str| async move {
         let cluster = start(ClusterOptions::of(nodes, 1, &[rest])).await;
@@ -95,7 +95,7 @@ async fn idle_watches_let_shards_rest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn progress_advances_without_writes_up_to_a_future_end() {
     let cluster = start(ClusterOptions::of(2, 4, &["--replicas=1"])).await;
     cluster.client().put("key", "").await.unwrap();
@@ -114,7 +114,7 @@ async fn progress_advances_without_writes_up_to_a_future_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn every_partitioner_can_be_watched() {
     let cluster = start(ClusterOptions::of(1, 1, &[])).await;
     let open = async |name: &str, options: &str| {
@@ -151,7 +151,7 @@ async fn every_partitioner_can_be_watched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn watches_are_limited_and_end_at_shutdown() {
     let mut cluster = start(ClusterOptions::of(1, 2, &["--max-watches=1"])).await;
     let first = Watcher::open(&cluster, 1, all()).await;
@@ -168,7 +168,7 @@ async fn watches_are_limited_and_end_at_shutdown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_stalled_watcher_delays_nobody_and_catches_up() {
     let cluster = start(ClusterOptions::of(2, 2, &["--replicas=1"])).await;
     let (client, request) = (cluster.client(), WatchRequest { previous: true, ..all() });
@@ -189,7 +189,7 @@ async fn a_stalled_watcher_delays_nobody_and_catches_up() {
 
 /// The point that COMPACTED reports is exact: the first change after it is still there.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_delete_at_the_compacted_revision_is_sent() {
     let cluster = start(ClusterOptions::of(1, 1, &[])).await;
     let (client, after) = (cluster.client(), cut(&cluster, 1, "").await);

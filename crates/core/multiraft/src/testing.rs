@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorate_proto::version::FEATURE_LEVEL;
 use quorate_raft::{
     AppendResult, Config, Envelope, GroupId, Index, LogId, Membership, Message, NodeId, Replica,
     ReplicaId, Term, Timing,
@@ -295,7 +296,9 @@ pub fn put(group: GroupId, key: &str, bytes: usize) -> bytes::Bytes {
         kind: Some(Kind::Put(vec![7; bytes].into())),
         ..CommandOperation::default()
     };
-    command::encode(&mut command::write(vec![operation], None), group.0, 1)
+    let mut command = command::write(vec![operation], None);
+    command::upgrade_to(&mut command, FEATURE_LEVEL);
+    command::encode(&mut command, group.0, 1)
 }
 
 /// Writes the row `key` and waits until a checkpoint holds it.
@@ -307,13 +310,16 @@ pub fn checkpoint(node: &Node, shard: &ReplicaHandle) {
     wait("a checkpoint holds it", || shard.reader.header().applied() >= at);
 }
 
-/// Inserts unrecognised keys between those of a shard's first tree.
+/// Makes every leaf of a shard's first tree fail its checksum.
 pub fn damage(node: &Node, group: GroupId) {
     let tree = node.sled.tree(format!("s{}/1", group.0).as_bytes()).unwrap();
-    let keys: Vec<_> = tree.range::<&[u8]>(..).map(|entry| entry.unwrap().0).collect();
-    assert!(!keys.is_empty(), "there is nothing to damage");
-    for key in keys {
-        tree.insert(&[&key[..], b"x"].concat(), b"damage").unwrap();
+    let entries = tree.range::<&[u8]>(..).map(Result::unwrap);
+    let leaves: Vec<_> = entries.filter(|(_, leaf)| !leaf.is_empty()).collect();
+    assert!(!leaves.is_empty(), "there is nothing to damage");
+    for (key, leaf) in leaves {
+        let mut leaf = leaf.to_vec();
+        *leaf.last_mut().unwrap() ^= 1;
+        tree.overwrite(&key, &leaf).unwrap();
     }
 }
 

@@ -335,16 +335,19 @@ fn a_log_whose_entries_leave_no_row_is_shortened() {
     node.engine.stop();
 }
 
-/// A disk of 1 GiB with only the database's file on it, which has `bytes` free above the reserve.
+/// A disk of 1 GiB with only the database's files on it, which has `bytes` free above the reserve.
 fn disk_with(bytes: u64) -> DatabaseOptions {
     let space = move |dir: &std::path::Path| {
-        let file = std::fs::metadata(dir.join("db")).map_or(0, |metadata| metadata.len());
-        Ok(Space { total: 1 << 30, free: ((256 << 20) + bytes).saturating_sub(file) })
+        let values = std::fs::read_dir(dir.join("values")).into_iter().flatten().flatten();
+        let files = values.map(|file| file.path()).chain([dir.join("db")]);
+        let used = files.flat_map(std::fs::metadata).map(|metadata| metadata.len()).sum();
+        Ok(Space { total: 1 << 30, free: ((256 << 20) + bytes).saturating_sub(used) })
     };
     DatabaseOptions { space: Arc::new(space), ..DatabaseOptions::default() }
 }
 
 #[test]
+#[ignore = "full tier"]
 fn deleting_frees_a_full_disk() {
     let node = Node::with_options(SMALL, 256 << 10, disk_with(128 << 20));
     let shard = node.lead(GROUP, 1);

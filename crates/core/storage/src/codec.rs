@@ -190,6 +190,12 @@ pub fn decode<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8], format: u8, what: &s
     decode_body(frame.body, what)
 }
 
+/// Returns whether all bytes are zero.
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
+    const ZEROS: &[u8] = &[0; 4 << 10];
+    bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
+}
+
 #[cfg(test)]
 mod tests {
     use std::assert_matches;

@@ -317,7 +317,8 @@ pub fn key(group: u64) -> ReplicaKey {
 #[must_use]
 pub fn entry(term: u64, index: u64, len: usize) -> Entry {
     let seed = (term * 31 + index * 7) as usize;
-    let payload: Bytes = (0..len).map(|i| ((seed + i) % 251) as u8).collect();
+    let period: Vec<u8> = (0..len.min(251)).map(|i| ((seed + i) % 251) as u8).collect();
+    let payload = Bytes::from(period.repeat(len.div_ceil(251))).slice(..len);
     Entry { term: Term(term), index: Index(index), kind: EntryKind::Command, stamp: index, payload }
 }
 

@@ -8,6 +8,7 @@ use quorate_raft::{
     AppendResult, Entry, EntryKind, Index, LogId, Membership, Message, ReadRequest,
     ReplicationSession, SnapshotMeta, SnapshotResult, Term, Ticks, Timing,
 };
+use quorate_testkit::tier::sample;
 
 /// Small numbers, which match existing ones, and numbers at the end of the range.
 fn number() -> impl Strategy<Value = u64> {
@@ -65,7 +66,8 @@ fn run() -> impl Strategy<Value = (LogId, Vec<Entry>)> {
     })
 }
 
-fn message() -> impl Strategy<Value = Message> {
+/// Boxed, because an unoptimised build would overflow the stack with the nested value trees.
+fn message() -> BoxedStrategy<Message> {
     let request = || (number(), number()).prop_map(|(boot, counter)| ReadRequest { boot, counter });
     let replies = prop_oneof![
         (number(), any::<bool>()).prop_map(|(proposed, granted)| Message::PreVoteReply {
@@ -134,7 +136,7 @@ fn message() -> impl Strategy<Value = Message> {
             .prop_map(|(request, lease)| Message::ReadIndex { request, lease }),
         position().prop_map(|last| Message::TimeoutNow { last }),
     ];
-    prop_oneof![replies, requests]
+    prop_oneof![replies.boxed(), requests.boxed()].boxed()
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -156,7 +158,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 300,
+        cases: sample(60, 300),
         failure_persistence: None,
         ..ProptestConfig::default()
     })]

@@ -41,6 +41,7 @@ use plan::Plan;
 use play::play;
 use quorate_bugs::Bugs;
 use quorate_raft::{Config, GroupId, Index, Ticks};
+use quorate_testkit::tier::sample;
 use recovery::serve_again;
 use situations::Situation;
 use sweep::{Seeds, sweep};
@@ -64,7 +65,7 @@ fn safety_through_chaos_and_service_after_it() {
     let threads = std::thread::available_parallelism().map_or(1, |threads| threads.get() as u64);
     let mut stats = sweep(Seeds {
         first,
-        count: seeds.unwrap_or(if minutes.is_some() { u64::MAX } else { 200 }),
+        count: seeds.unwrap_or(if minutes.is_some() { u64::MAX } else { sample(50, 200) }),
         time: minutes.map_or(Duration::MAX / 4, |minutes| Duration::from_secs(60 * minutes)),
         // Other tests run beside a short one.
         threads: if is_long { threads } else { 1 },
@@ -103,7 +104,7 @@ fn safety_through_chaos_and_service_after_it() {
 
 #[test]
 fn a_seed_replays_bit_for_bit() {
-    for seed in 1_000..1_020 {
+    for seed in 1_000..sample(1_004, 1_020) {
         let plan = Plan::of(seed);
         let outcome = play(&plan, Bugs::default());
         assert_eq!(outcome, play(&plan, Bugs::default()), "seed {seed} is not deterministic");
@@ -114,7 +115,7 @@ fn a_seed_replays_bit_for_bit() {
 
 #[test]
 fn a_durable_commit_index_covers_all_that_was_applied() {
-    let seeds = (Cluster::FIRST_DURABLE_COMMIT_SEED..).take(20);
+    let seeds = (Cluster::FIRST_DURABLE_COMMIT_SEED..).take(sample(5, 20));
     let crashes = |seed| play(&Plan::of(seed), Bugs::default()).tally.count(Situation::Crashed);
     assert!(seeds.map(crashes).sum::<u64>() > 0);
 }
@@ -260,7 +261,7 @@ fn a_stopped_follower_may_lose_power_after_any_of_its_writes() {
 
 #[test]
 fn a_cluster_without_faults_keeps_its_leader() {
-    for seed in 0..5 {
+    for seed in 0..sample(1, 5) {
         let config = Config::default();
         let mut cluster = Cluster::new(seed, World::of_voters(3, config.clone()), Weather::FAIR);
         for _ in 0..2 * config.election_max.0 {
@@ -327,7 +328,7 @@ fn elections_end_where_a_write_takes_as_long_as_the_election_timeout() {
     let config = Config::default();
     let slow = Weather { disk: 200, ..Weather::FAIR };
     let mut took = Vec::new();
-    for seed in 0..100 {
+    for seed in 0..sample(10, 100) {
         let mut cluster = Cluster::new(seed, World::of_voters(3, config.clone()), slow);
         let elect = |cluster: &mut Cluster| {
             let begun = cluster.now;

@@ -15,7 +15,7 @@ use quorate_router::node_context::NodeContext;
 use quorate_state_machine::voters_of;
 use quorate_storage::{
     Database, DiskLevel, NodeRecords, OpenHandles, OrphanTree, RecoveredGroup, ShardInit,
-    ShardSpan, StorageError, 
+    ShardSpan, StorageError,
 };
 use tracing::{error, info};
 

@@ -126,7 +126,7 @@ impl Ground {
             .open(self.data(index).with_extension("log"))
             .unwrap();
         let process = Command::new(env::current_exe().unwrap())
-            .args(["--include-ignored", "--exact", ENTRY_POINT, "--nocapture"])
+            .args(["--exact", ENTRY_POINT, "--nocapture"])
             .env(VARIABLE, fatal.to_string())
             .env("QUORATE_NODE_ID", (index + 1).to_string())
             .env("QUORATE_DATA_DIR", self.data(index))
@@ -255,13 +255,11 @@ async fn survive_everywhere(victims: &[usize]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_cluster_whose_nodes_all_die_behind_any_step_forms_once_and_serves() {
     survive_everywhere(&[0, 1, 2]).await;
 }
 
 #[test]
-#[ignore = "full tier"]
 fn a_cluster_with_a_node_that_dies_behind_any_step_forms_once_and_serves() {
     match env::var(VARIABLE) {
         Ok(fatal) => run_node(&fatal),

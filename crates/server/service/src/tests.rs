@@ -498,6 +498,7 @@ fn a_scan_that_gets_no_thread_in_time_is_refused() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_scan_through_another_node_is_the_same_scan() {
     block_on(async {
         let (holder, asked, server) = served_and_asked().await;

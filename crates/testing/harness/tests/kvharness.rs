@@ -7,7 +7,6 @@ use quorate_tests::needs::{Need, met};
 use quorate_tests::slots;
 
 #[test]
-#[ignore = "full tier"]
 fn a_cluster_bears_lost_packets_and_partitions_of_the_kernel() {
     if !met("a_cluster_bears_lost_packets_and_partitions_of_the_kernel", Need::Nftables) {
         return;

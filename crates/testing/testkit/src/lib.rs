@@ -10,5 +10,6 @@ pub mod ports;
 pub mod pressure;
 pub mod process;
 pub mod slots;
+pub mod tier;
 pub mod wait;
 pub mod watched;

@@ -81,7 +81,7 @@ async fn write(cluster: &Cluster, clients: usize, bytes: usize, time: Duration) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn many_small_deltas_are_checkpointed_once_writes_are_paced() {
     let cluster = Cluster::start(ClusterOptions::of(1, 512, &["--memory", "256MiB"])).await;
     let checkpoints = || total(&cluster, "quorate_checkpoint_seconds_count");
@@ -105,7 +105,7 @@ async fn more_writes_than_fit_in_memory_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn closed_loops_see_no_error_with_default_settings() {
     slots::run_alone();
     for (clients, bytes) in [(256, 4 << 10), (256, 64 << 10), (32, VALUE_MAX)] {
@@ -115,7 +115,7 @@ async fn closed_loops_see_no_error_with_default_settings() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn closed_loops_see_no_error_with_little_memory() {
     slots::run_alone();
     let arguments = LITTLE_MEMORY.map(str::to_owned).into();
@@ -127,7 +127,7 @@ async fn closed_loops_see_no_error_with_little_memory() {
 
 /// With one shard, a write waits longer for capacity than it may wait for a leader.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn closed_loops_see_no_error_while_leadership_moves() {
     slots::run_alone();
     let cluster = start(ClusterOptions::of(3, 1, &[])).await;

@@ -68,7 +68,7 @@ async fn follower(cluster: &Cluster, shard: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_follower_cut_off_answers_stale_truthfully_and_refuses_linearizable() {
     let options =
         ClusterOptions { shards: 2, network: Network::Proxies, ..ClusterOptions::default() };
@@ -175,12 +175,13 @@ fn unread(port: u16) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_paused_leader_never_answers_what_was_overwritten_meanwhile() {
     pause_leaders(ReadLevel::Linearizable, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_paused_leader_has_no_lease_when_it_continues() {
     pause_leaders(ReadLevel::Lease, &["--lease-reads"]).await;
 }
@@ -244,7 +245,7 @@ async fn pause_leaders(level: ReadLevel, arguments: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_session_sees_its_own_write_at_a_follower_that_is_held_back() {
     let options =
         ClusterOptions { shards: 2, network: Network::Proxies, ..ClusterOptions::default() };

@@ -1,5 +1,7 @@
 //! `MultiGet` returns results in request order, and each key fails independently.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeSet;
 
 use quorate_proto::v1::{

@@ -169,7 +169,7 @@ async fn pages(cluster: &Cluster, all: &[Row]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_scan_while_writing_never_tears_a_batch() {
     const KEYS: usize = 6;
     let cluster = Cluster::start(ClusterOptions { shards: 2, ..ClusterOptions::default() }).await;
@@ -229,7 +229,7 @@ async fn a_scan_while_writing_never_tears_a_batch() {
 /// With 32 shards on the other node and rows of more than the window of a connection, one stream
 /// that waits must not hold up the others, nor the writes beside them.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_scan_over_many_shards_of_another_node_ends_and_holds_up_no_write() {
     const ROWS: usize = 160;
     let options = ClusterOptions {
@@ -276,7 +276,7 @@ async fn a_scan_over_many_shards_of_another_node_ends_and_holds_up_no_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn scans_over_deleted_keys_cause_a_checkpoint_without_further_writes() {
     let mut cluster = Cluster::start(ClusterOptions::of(1, 1, &[])).await;
     let keys: Vec<String> = (0..=1_000).map(|number| format!("jobs/{number:04}")).collect();

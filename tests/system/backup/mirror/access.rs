@@ -1,5 +1,7 @@
 //! Two clusters with different certificate authorities and users.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use quorate_client::TlsFiles;
@@ -12,7 +14,6 @@ use crate::backup::support::{assert_same, command, fill, kvctl_fails};
 use crate::security::{anonymous, client_of, owns, start_with, token};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn each_side_gets_only_its_own_credentials() {
     let start = || start_with(ClusterOptions::of(1, 1, &[]));
     let (source, standby) = tokio::join!(start(), start());

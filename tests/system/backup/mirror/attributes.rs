@@ -1,5 +1,7 @@
 //! What becomes of leases, settings and modes in a switchover or promotion.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -26,7 +28,6 @@ async fn lease_ids(client: &Client) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_switchover_moves_leases_and_settings_and_a_promotion_ends_leases() {
     let (a, b) = two_clusters().await;
     let (old, new) = (a.client(), b.client());
@@ -50,7 +51,6 @@ async fn a_switchover_moves_leases_and_settings_and_a_promotion_ends_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_read_only_keyspace_stays_so_and_its_leases_expire_later() {
     let (a, b) = two_clusters().await;
     let (old, new) = (a.client(), b.client());
@@ -80,7 +80,6 @@ async fn a_read_only_keyspace_stays_so_and_its_leases_expire_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn leased_keys_stay_behind_until_both_clusters_are_upgraded() {
     let (a, mut b) = (small_cluster().await, Cluster::prepare(ClusterOptions::of(1, 1, &[])));
     b.start_node_with(1, &["--feature-level", "5"]);

@@ -30,6 +30,7 @@ async fn counters(cluster: &Cluster) -> (u64, u64, bytes::Bytes, impl Sized + us
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_round_trip_loses_no_write_and_repeats_no_revision() {
     let (a, b) = two_clusters().await;
     kvctl(&a, "keyspace create queue --partition round-robin --lanes 1");
@@ -113,7 +114,7 @@ async fn a_promotion_in_mid_window_yields_a_snapshot_of_the_source() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_promotion_keeps_many_old_values_in_a_temporary_file() {
     let (source, standby) = two_clusters().await;
     let (old, new) = (source.client(), standby.client());
@@ -138,7 +139,7 @@ async fn a_promotion_keeps_many_old_values_in_a_temporary_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_old_primary_rejoins_and_a_code_works_once() {
     let (a, b) = two_clusters().await;
     fill(&a.client(), "key", 20).await;
@@ -161,7 +162,7 @@ async fn the_old_primary_rejoins_and_a_code_works_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_refused_promotion_leaves_a_working_standby() {
     let (source, standby) = two_clusters().await;
     let (old, new) = (source.client(), standby.client());
@@ -200,7 +201,7 @@ async fn a_refused_promotion_leaves_a_working_standby() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_keyspace_changes_its_partitioner_within_one_cluster() {
     let cluster = small_cluster().await;
     let (old, new) = (cluster.client(), cluster.client().keyspace("sorted"));
@@ -222,7 +223,7 @@ async fn a_keyspace_changes_its_partitioner_within_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn keys_expire_only_on_the_active_side() {
     let (source, standby) = two_clusters().await;
     let (old, new) = (source.client(), standby.client());

@@ -1,5 +1,7 @@
 //! A mirror under node failures, splits and outages of both clusters.
 
+#![cfg(feature = "full")]
+
 use quorate_tests::{Cluster, ClusterOptions};
 
 use super::{Bank, assert_balanced, caught_up, fenced, follow, from, snapshot};
@@ -15,7 +17,6 @@ async fn assert_exact([source, standby]: &[Cluster; 2], bank: &Bank) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn checkpoints_are_exact_through_kills_and_splits() {
     let start = || Cluster::start(ClusterOptions::of(3, 2, &[]));
     let mut clusters: [Cluster; 2] = tokio::join!(start(), start()).into();
@@ -38,7 +39,6 @@ async fn checkpoints_are_exact_through_kills_and_splits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_mirror_waits_out_an_outage_and_notices_a_promotion_during_one() {
     let mut clusters: [Cluster; 2] = two_clusters().await.into();
     kvctl(&clusters[0], "keyspace alter default --retention 1h");

@@ -1,5 +1,7 @@
 //! Each command is killed after each request that changes a cluster.
 
+#![cfg(feature = "full")]
+
 use std::mem;
 use std::time::Duration;
 
@@ -23,7 +25,6 @@ fn steps() -> impl Iterator<Item = usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_killed_mirror_continues() {
     let (source, standby) = two_clusters().await;
     let (stepper, old) = (Stepper::new(WRITES), source.client());
@@ -48,7 +49,6 @@ async fn a_killed_mirror_continues() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_killed_promotion_finishes_and_keeps_new_writes() {
     let mut kept = 0;
     for step in steps() {
@@ -76,7 +76,6 @@ async fn a_killed_promotion_finishes_and_keeps_new_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_killed_switchover_finishes_and_never_has_two_active_sides() {
     let (mut source, mut standby) = two_clusters().await;
     drop(follow(&source, &standby, ""));
@@ -109,7 +108,6 @@ async fn a_killed_switchover_finishes_and_never_has_two_active_sides() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn an_interrupted_switchover_can_go_back() {
     let (source, mut standby) = two_clusters().await;
     let (stepper, old) = (Stepper::new(&["SetMode"]), source.client());

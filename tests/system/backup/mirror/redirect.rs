@@ -1,5 +1,7 @@
 //! Clients whose endpoint is a load balancer that is redirected after a switchover.
 
+#![cfg(feature = "full")]
+
 use std::sync::Arc;
 
 use quorate_client::api::change_auth_request::Change;

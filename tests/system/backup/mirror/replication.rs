@@ -1,5 +1,7 @@
 //! What `mirror run` copies, omits and refuses.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use quorate_client::api::{KeyspaceMode, SetModeRequest};
@@ -17,7 +19,6 @@ use crate::backup::support::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_mirror_follows_keys_and_keyspaces_until_another_starts() {
     let (source, standby) = two_clusters().await;
     let (old, new) = (source.client(), standby.client());
@@ -64,7 +65,6 @@ async fn a_mirror_follows_keys_and_keyspaces_until_another_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_new_copy_writes_only_differences() {
     let (source, standby) = two_clusters().await;
     let (old, new) = (source.client(), standby.client());
@@ -90,7 +90,6 @@ async fn a_new_copy_writes_only_differences() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn slices_that_end_within_a_half_applied_window_are_exact() {
     let (source, standby) = two_clusters().await;
     let (old, new) = (source.client(), standby.client());
@@ -116,7 +115,6 @@ async fn slices_that_end_within_a_half_applied_window_are_exact() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_wiped_source_does_not_erase_the_standby() {
     let (mut source, standby) = two_clusters().await;
     fill(&source.client(), "key", 20).await;
@@ -137,7 +135,6 @@ async fn a_wiped_source_does_not_erase_the_standby() {
 
 /// A switchover that is killed at its commit point leaves the old source in this state.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_standby_without_a_checkpoint_is_not_erased() {
     let (source, standby) = two_clusters().await;
     let client = standby.client();
@@ -155,7 +152,6 @@ async fn a_standby_without_a_checkpoint_is_not_erased() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_mirror_waits_for_a_restore_of_its_source() {
     let (source, standby) = two_clusters().await;
     kvctl(&source, "put key value");

@@ -1,5 +1,7 @@
 //! Fences only grow through restores, promotions and switchovers in any order.
 
+#![cfg(feature = "full")]
+
 use std::mem;
 
 use quorate_tests::Cluster;
@@ -74,13 +76,11 @@ async fn run(kind: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_fences_of_a_plain_keyspace_never_go_back() {
     run("--shards 1").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_fences_of_an_etcd_keyspace_never_go_back() {
     run("--etcd").await;
 }

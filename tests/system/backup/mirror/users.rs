@@ -1,5 +1,7 @@
 //! A mirror of users and roles.
 
+#![cfg(feature = "full")]
+
 use quorate_client::api::{Grant, Right};
 use quorate_tests::cluster::Certificates;
 use quorate_tests::{ClusterOptions, WatchedProcess};
@@ -9,7 +11,6 @@ use crate::backup::support::{command, kvctl, kvctl_fails};
 use crate::security::{client_of, owns, start_with};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn users_follow_the_source_until_the_standby_is_active() {
     let start = || start_with(ClusterOptions::of(1, 1, &[]));
     let (source, standby) = tokio::join!(start(), start());

@@ -1,5 +1,7 @@
 //! Recording and trimming under holds.
 
+#![cfg(feature = "full")]
+
 use quorate_proto::v1::HoldRequest;
 
 use super::*;
@@ -39,7 +41,6 @@ async fn a_hold_alone_keeps_a_history_until_it_is_released() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_hold_outlasts_the_retention_but_not_the_size_limit() {
     let cluster = small_cluster().await;
     kvctl(&cluster, "keyspace alter default --retention 1s --retention-bytes 4KiB", 0);

@@ -1,5 +1,7 @@
 //! Validation, routing and limits of imports.
 
+#![cfg(feature = "full")]
+
 use quorate_proto::limits::{IMPORT_ROWS_MAX, VALUE_BYTES_CEILING, VALUE_BYTES_MAX};
 use quorate_proto::v1::CrdtRow;
 use quorate_proto::v1::backup_client::BackupClient;
@@ -30,7 +32,6 @@ async fn repeat_until_applied(client: &Client, request: ImportRequest) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn an_invalid_or_delayed_import_writes_nothing() {
     let cluster = small_cluster().await;
     let client = cluster.client();
@@ -66,7 +67,6 @@ async fn an_invalid_or_delayed_import_writes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_partitioner_takes_imports_and_a_new_partition_has_the_mode() {
     let cluster = small_cluster().await;
     let client = cluster.client();
@@ -90,7 +90,6 @@ async fn every_partitioner_takes_imports_and_a_new_partition_has_the_mode() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn large_imports_take_several_entries_and_ignore_the_quota() {
     let cluster = small_cluster().await;
     kvctl(&cluster, "keyspace create big --shards 1 --max-bytes 1", 0);
@@ -114,7 +113,6 @@ async fn large_imports_take_several_entries_and_ignore_the_quota() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn imports_continue_through_readers_splits_merges_and_kills() {
     let mut cluster = Cluster::start(ClusterOptions::of(3, 2, &[])).await;
     let client = cluster.client();
@@ -148,7 +146,6 @@ async fn imports_continue_through_readers_splits_merges_and_kills() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_disk_at_its_reserve_imports_only_deletes() {
     if !met("a_disk_at_its_reserve_imports_only_deletes", Need::LoopMount) {
         return;

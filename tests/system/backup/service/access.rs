@@ -23,7 +23,6 @@ fn import(keyspace: &KeyspaceVersion) -> ImportRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn each_method_needs_its_rights_and_routine_calls_are_not_audited() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 1, &[]));
     let audit = cluster.directory().join("audit");

@@ -1,5 +1,7 @@
 //! One wrong clock where a shard's voters cannot outvote it.
 
+#![cfg(feature = "full")]
+
 use quorate_client::txn;
 
 use super::*;
@@ -17,7 +19,6 @@ async fn restart_with_offset(cluster: &mut Cluster, offset_ms: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_lease_lasts_as_long_as_its_renewals_whatever_one_clock_shows() {
     let ttl = Duration::from_secs(3);
     // The offset at the grant, and afterwards.
@@ -46,7 +47,6 @@ async fn a_lease_lasts_as_long_as_its_renewals_whatever_one_clock_shows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn transactions_and_cuts_continue_and_log_time_does_not_jump() {
     for (nodes, replicas, offset_ms) in [(3, 3, -HOUR_MS), (3, 3, HOUR_MS), (2, 1, HOUR_MS)] {
         let arguments = [&format!("--replicas={replicas}"), "--default-retention=10m"];

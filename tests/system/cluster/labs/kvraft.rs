@@ -118,7 +118,6 @@ macro_rules! labs {
     ($($(#[doc = $about:literal])* $name:ident: $lab:expr;)+) => {
         $($(#[doc = $about])*
         #[tokio::test(flavor = "multi_thread")]
-        #[ignore = "full tier"]
         async fn $name() {
             $lab.run(line!().into()).await;
         })+
@@ -155,7 +154,6 @@ labs! {
 
 /// The load of the labs' `TestSpeed`. The Raft simulator checks its time limit, in virtual time.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn sequential_puts_succeed_while_the_log_is_compacted() {
     let cluster = start(3, 1).await;
     let client = cluster.client();
@@ -170,7 +168,6 @@ async fn sequential_puts_succeed_while_the_log_is_compacted() {
 
 /// A request to the smaller side of a partition is not done there, and is soon once it is healed.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_one_partition() {
     let cluster = start(SERVERS, 1).await;
     let client = cluster.client();
@@ -209,7 +206,6 @@ async fn test_one_partition() {
 
 /// A majority shortens its log although a server is away, which catches up by a snapshot.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_snapshot_rpc() {
     let mut cluster = start(3, 1).await;
     cluster.client().put("a", "A").await.expect("a put");
@@ -231,7 +227,6 @@ async fn test_snapshot_rpc() {
 
 /// What one key has been does not stay in the directory.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_snapshot_size() {
     /// Of each value that is written over and over.
     const BYTES: usize = 32 << 10;

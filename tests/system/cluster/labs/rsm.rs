@@ -27,7 +27,6 @@ async fn value(client: &Client) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_basic() {
     let cluster = start(SERVERS, 1).await;
     assert_eq!(increment(&cluster.client(), 10).await, 10);
@@ -35,7 +34,6 @@ async fn test_basic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_concurrent() {
     let cluster = start(SERVERS, 1).await;
     let tasks = (0..INCREMENTS).map(|_| {
@@ -52,7 +50,6 @@ async fn test_concurrent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_leader_failure() {
     let mut cluster = start(SERVERS, 1).await;
     let client = cluster.client();
@@ -70,7 +67,6 @@ async fn test_leader_failure() {
 /// What is submitted to a leader without a majority is not acknowledged, and ends soon after that
 /// is back, as it says.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_leader_partition() {
     let cluster = start(SERVERS, 1).await;
     let client = cluster.client();
@@ -109,7 +105,6 @@ async fn test_leader_partition() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_restart_replay() {
     let mut cluster = start(SERVERS, 1).await;
     let client = cluster.client();
@@ -123,7 +118,6 @@ async fn test_restart_replay() {
 
 /// What is pending when the servers end does not wait forever.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_shutdown() {
     let mut cluster = start(SERVERS, 1).await;
     let client = cluster.client();
@@ -142,7 +136,6 @@ async fn test_shutdown() {
 
 /// What was submitted before a restart is not mixed up with what comes after it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_restart_submit() {
     let mut cluster = start(SERVERS, 1).await;
     let client = cluster.client();
@@ -161,7 +154,6 @@ async fn test_restart_submit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_snapshot() {
     let mut cluster = start(3, 1).await;
     super::kvraft::drop_log(&cluster).await;

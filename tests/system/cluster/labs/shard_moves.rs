@@ -118,7 +118,6 @@ async fn join_and_leave(count: usize, clerks: u64, links: Link, fate: Fate) {
 macro_rules! labs {
     ($($name:ident: $count:literal, $clerks:literal, $links:expr, $fate:ident;)+) => {$(
         #[tokio::test(flavor = "multi_thread")]
-        #[ignore = "full tier"]
         async fn $name() {
             join_and_leave($count, $clerks, $links, Fate::$fate).await;
         }
@@ -145,7 +144,6 @@ labs! {
 
 /// The shards that moved are at the new node, and nowhere else.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_join_basic() {
     let mut cluster = start_and_join().await;
     check(&cluster.client(), "lab", KEYS).await;
@@ -156,7 +154,6 @@ async fn test_join_basic() {
 
 /// Also the challenge 1: the databases have one tree for each shard, all together.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_delete_basic() {
     let mut cluster = start_and_join().await;
     let moved = shards_of(&cluster, 4).await.len();
@@ -177,7 +174,6 @@ async fn test_delete_basic() {
 
 /// Shards serve while other nodes are down, and the controller with them.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_progress_shutdown() {
     let mut cluster = start_and_join().await;
     cluster.kill_together(&[1, 2]);
@@ -186,7 +182,6 @@ async fn test_progress_shutdown() {
 
 /// Shards that stay answer every read while others move.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_progress_join() {
     let cluster = start_and_join().await;
     cluster.wait_converged().await;
@@ -203,7 +198,6 @@ async fn test_progress_join() {
 /// Of 5B: a leave does not end while its group is down, and does when that is back. Also both
 /// parts of the challenge 2: meanwhile the other shards serve, those that have arrived included.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_join_leave() {
     let mut cluster = start_and_join().await;
     cluster.wait_converged().await;

@@ -13,7 +13,6 @@ const SHARDS: u32 = 12;
 
 /// The first configuration can be read.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_init_query() {
     let cluster = start(SERVERS, SHARDS).await;
     for id in cluster.ids() {
@@ -27,7 +26,6 @@ async fn test_init_query() {
 
 /// A client finds the new leader when it is cut off from the old one.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_static_one_shard_group() {
     let cluster = start(SERVERS, SHARDS).await;
     let client = cluster.client();
@@ -48,7 +46,6 @@ async fn test_static_one_shard_group() {
 
 /// Every key is there after all servers have ended and come back.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn test_shutdown() {
     let mut cluster = start(3, SHARDS).await;
     let client = cluster.client();

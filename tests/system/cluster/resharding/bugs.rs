@@ -1,6 +1,8 @@
 //! The scenarios catch the seeded bugs of moves, splits and merges: three chosen by `QUORATE_SEED`,
 //! or all with `QUORATE_BUGS=all`. Run `tests/bugs/hunt.sh --kvnode` first.
 
+#![cfg(feature = "full")]
+
 use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
@@ -27,7 +29,6 @@ const BUGS: [(&str, Scenario, &str); 12] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn seeded_bugs_are_caught() {
     let count =
         if std::env::var("QUORATE_BUGS").is_ok_and(|it| it == "all") { BUGS.len() } else { 3 };

@@ -1,5 +1,7 @@
 //! The JSON output of the commands that manage nodes, shards, users and certificates.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeSet;
 
 use quorate_tests::cluster::TIMEOUT;

@@ -19,7 +19,7 @@ const PASSWORD: &str = "correct horse\n";
 const KEYS: u32 = 12;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_released_cluster_opens_with_the_log_in_sled() {
     opens("sled").await;
 }
@@ -42,7 +42,7 @@ async fn opens(store: &str) {
     if let Some(version) = frozen::freezes() {
         freeze(&version, store, &kind).await;
     }
-    for version in frozen::versions_since(2) {
+    for version in frozen::sample_since(2) {
         let unpacked = archive::unpack(&version, &kind);
         let mut now = BTreeSet::from_iter(data::inspected(unpacked.path(), 4));
         // All addresses have changed, so --initial-cluster must list the joined node too.

@@ -97,7 +97,7 @@ fn each_reason_keeps_its_exit_code() {
     // Most of the time they wait; on two cores not all of them at once.
     let (next, lines) = (Mutex::new(calls), Mutex::new(Vec::new()));
     thread::scope(|scope| {
-        for _ in 0..8 {
+        for _ in 0..24 {
             scope.spawn(|| {
                 loop {
                     let call = next.lock().next();

@@ -31,7 +31,7 @@ fn options(store: &str) -> ClusterOptions {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn data_with_the_log_in_sled_is_as_it_was() {
     data_is_as_it_was("sled").await;
 }

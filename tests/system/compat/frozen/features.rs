@@ -240,6 +240,7 @@ pub async fn served(cluster: &Cluster, directory: &Path) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn json_keeps_its_fields_and_their_types() {
     let (mut cluster, mut seen) = (prepare(), BTreeSet::new());
     cluster.start_all().await;
@@ -260,7 +261,7 @@ async fn released_data_opens() {
     if let Some(version) = frozen::freezes() {
         freeze(&version).await;
     }
-    for version in frozen::versions_since(3) {
+    for version in frozen::sample_since(3) {
         let (unpacked, mut cluster) = (archive::unpack(&version, DATA), prepare());
         let mut now = BTreeSet::from_iter(data::inspected(unpacked.path(), 3));
         let port = level_7::serve_http(&mut cluster);

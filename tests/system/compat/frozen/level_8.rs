@@ -116,6 +116,7 @@ async fn maintain(cluster: &Cluster, seen: &mut BTreeSet<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn json_keeps_its_fields_and_their_types() {
     let (cluster, mut seen) =
         (Cluster::start(ClusterOptions::of(3, 1, &[])).await, BTreeSet::new());

@@ -31,6 +31,7 @@ fn prepare(nodes: u64) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn the_json_of_a_resize_keeps_its_fields_and_their_types() {
     // Founding with ids is quicker than discovery. The last node gets a name when it restarts.
     let mut cluster = Cluster::start(ClusterOptions::of(4, 4, &[])).await;
@@ -55,7 +56,7 @@ async fn released_data_opens() {
     if let Some(version) = frozen::freezes() {
         freeze(&version).await;
     }
-    for version in frozen::versions_since(4) {
+    for version in frozen::sample_since(4) {
         let (unpacked, mut cluster) = (archive::unpack(&version, DATA), prepare(3));
         let mut now = BTreeSet::from_iter(data::inspected(unpacked.path(), 3));
         archive::start(&mut cluster, unpacked.path()).await;

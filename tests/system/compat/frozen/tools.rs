@@ -1,5 +1,7 @@
 //! The JSON output of mirrors, locks, elections and the remaining maintenance commands.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;

@@ -1,5 +1,7 @@
 //! Every kind of keyspace through an upgrade.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeSet;
 use std::fs;
 
@@ -22,7 +24,6 @@ const RECREATIONS: &[(&str, &str)] = &[
 
 /// `wait_converged` compares the digests of old and new replicas.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn released_commands_have_the_same_effect_on_old_and_new_nodes() {
     for version in frozen::releases_to_run(3) {
         let (mut cluster, seen) = (prepare(), &mut BTreeSet::new());

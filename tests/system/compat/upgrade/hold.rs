@@ -88,7 +88,7 @@ async fn check_values(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_held_upgrade_is_rolled_back_after_splits_and_moves_under_load() {
     let release = frozen::last();
     let (old, level) = (programs::released(&release, "kvnode"), frozen::feature_level(&release));
@@ -166,7 +166,7 @@ async fn a_held_upgrade_is_rolled_back_after_splits_and_moves_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn the_last_kvctl_and_python_package_work_through_an_upgrade_and_its_rollback() {
     let release = frozen::last();
     let (old, level) = (programs::released(&release, "kvnode"), frozen::feature_level(&release));

@@ -35,6 +35,7 @@ pub async fn add_keyspace(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn keyspaces_wait_for_the_upgrade_of_the_last_node() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
     cluster.start_node_with(3, &["--feature-level", &AUTH_LEVEL.to_string()]);
@@ -61,7 +62,7 @@ pub fn run_released(version: &Path, cluster: &Cluster, line: &str) -> String {
 
 /// A released kvctl also exercises the Rust client of its release.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn each_released_kvctl_works_beside_named_keyspaces() {
     let cluster = Cluster::start(ClusterOptions::of(4, 2, &[])).await;
     add_keyspace(&cluster).await;

@@ -1,6 +1,8 @@
 //! Large values that an older version wrote move to rows of their own while the cluster serves.
 //! Kills in between lose nothing, and no reader can tell the difference.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -214,13 +216,11 @@ async fn convert(old: Option<&Path>, keys: u32, kills: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn large_values_move_once_the_last_node_is_upgraded() {
     convert(None, 200, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "release tier"]
 async fn the_large_values_of_a_release_move_to_files_and_sled_shrinks() {
     const KEYS: u32 = 2_500;
     let old = released_kvnode(VALUES_LEVEL);
@@ -253,7 +253,6 @@ async fn the_large_values_of_a_release_move_to_files_and_sled_shrinks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "release tier"]
 async fn the_large_values_of_a_release_move_despite_kills() {
     let old = released_kvnode(VALUES_LEVEL - 1);
     assert!(convert(Some(&old), 4_000, 4).await > 0, "no kill interrupted the conversion");

@@ -1,5 +1,7 @@
 //! Checked load on every kind of keyspace while the nodes of a release are upgraded.
 
+#![cfg(feature = "full")]
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +28,6 @@ fn upgrade(workload: Workload) -> Plan {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_kind_of_keyspace_is_upgraded_under_load() {
     let [hash, range, list] =
         [Partitioner::Hash, Partitioner::Range, Partitioner::List].map(Keyspace::new);
@@ -47,7 +48,6 @@ async fn every_kind_of_keyspace_is_upgraded_under_load() {
 
 /// The harness has no workload for maps.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_crdt_map_is_upgraded_under_load() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, 1, &[]));
     for id in cluster.ids() {

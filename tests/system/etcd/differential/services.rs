@@ -86,7 +86,6 @@ fn generate(random: &mut StdRng) -> (&'static str, Value) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn locks_elections_and_users_agree_with_etcd() {
     if !met("locks_elections_and_users_agree_with_etcd", Need::Etcd) {
         return;

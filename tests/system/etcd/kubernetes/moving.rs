@@ -60,7 +60,6 @@ fn work(server: &ApiServer, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_control_plane_moves_in_and_out_by_snapshots() {
     if ![Need::Kubernetes, Need::Etcd]
         .iter()

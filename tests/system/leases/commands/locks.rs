@@ -1,5 +1,7 @@
 //! `kvctl lock` and `elect`, and the processes that they run.
 
+#![cfg(feature = "full")]
+
 use std::assert_matches;
 use std::os::unix::process::CommandExt as _;
 
@@ -30,7 +32,6 @@ fn end_job(sh: &mut Shell, end: impl FnOnce(&mut Shell, &WatchedProcess)) -> Exi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_lost_lock_or_a_signal_stops_the_command_and_its_descendants() {
     let sh = &mut Shell::start().await;
     assert_eq!(end_job(sh, |_, holder| holder.signal(Signal::TERM)), Exit::Code(143));
@@ -41,7 +42,6 @@ async fn a_lost_lock_or_a_signal_stops_the_command_and_its_descendants() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn waiters_give_up_or_take_over_and_leave_no_lease() {
     let sh = Shell::start().await;
     sh.says("kvctl lock e -- ./absent", 127, "./absent");
@@ -68,7 +68,6 @@ async fn waiters_give_up_or_take_over_and_leave_no_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_waiter_outlasts_an_outage_that_ends_its_lease() {
     let mut sh = Shell::start().await;
     sh.ok("kvctl put taken 1");
@@ -84,7 +83,6 @@ async fn a_waiter_outlasts_an_outage_that_ends_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_command_can_use_the_terminal() {
     if !met("the_command_can_use_the_terminal", Need::Setsid) {
         return;
@@ -103,7 +101,6 @@ async fn the_command_can_use_the_terminal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_fatal_signal_ends_the_job_before_the_lock_is_released() {
     let sh = &mut Shell::start().await;
     for name in ["ALRM", "VTALRM", "PROF", "IO", "PWR", "USR1", "RTMIN", "RTMAX"] {
@@ -116,7 +113,6 @@ async fn every_fatal_signal_ends_the_job_before_the_lock_is_released() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_job_ends_even_if_kvctl_is_killed() {
     let sh = Shell::start().await;
     // The signal is passed on only once the watchdog knows the command.
@@ -133,7 +129,6 @@ async fn the_job_ends_even_if_kvctl_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn kvctl_is_suspended_and_resumed_with_its_job() {
     let sh = Shell::start().await;
     sh.write("job", "(trap '' TSTP TTIN TTOU; sleep 60 & echo pid $!); echo pid $$; exec sleep 60");

@@ -1,12 +1,13 @@
 //! `kvctl watch` and `cut`, and reads at a cut.
 
+#![cfg(feature = "full")]
+
 use quorate_tests::Exit;
 use rustix::process::Signal;
 
 use super::Shell;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn reads_and_watches_select_their_keys_and_times() {
     let sh = Shell::start().await;
     assert_eq!(sh.json("kvctl explain scan --snapshot")["available"], true);
@@ -37,7 +38,6 @@ async fn reads_and_watches_select_their_keys_and_times() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_watch_resumes_after_a_restart_of_either_side() {
     let mut sh = Shell::start().await;
     sh.ok("kvctl keyspace alter default --retention 10m");

@@ -1,10 +1,11 @@
 //! The ownership, auditing and quota of leases.
 
+#![cfg(feature = "full")]
+
 use super::*;
 use crate::security::owns;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn only_its_owner_or_an_administrator_uses_a_lease_through_any_node() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(3, SHARDS, &[]));
     let audit = cluster.directory().join("audit");
@@ -59,7 +60,6 @@ async fn only_its_owner_or_an_administrator_uses_a_lease_through_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_quota_limits_the_number_of_leases() {
     let (cluster, client) = start(1).await;
     kvctl(&cluster, "keyspace create small --shards 1 --replicas 1 --max-bytes 1KiB", 0);

@@ -1,5 +1,7 @@
 //! Renewal, expiry and revocation through faults, splits and merges.
 
+#![cfg(feature = "full")]
+
 use futures::{StreamExt, stream};
 use quorate_proto::v1::leases_client::LeasesClient;
 use quorate_tests::Network;
@@ -28,7 +30,6 @@ async fn renew_for(cluster: &Cluster, node: u64, id: u64, time: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn an_old_leader_expires_no_renewed_lease() {
     let options =
         ClusterOptions { network: Network::Proxies, ..ClusterOptions::of(3, SHARDS, &[]) };
@@ -52,7 +53,6 @@ async fn an_old_leader_expires_no_renewed_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn elections_do_not_move_the_deadline_of_a_lease() {
     let ((cluster, client), ttl) = (start(3).await, Duration::from_secs(8));
     let (before, lease) = (Instant::now(), grant_in(&client, 1, ttl).await);
@@ -75,7 +75,6 @@ async fn elections_do_not_move_the_deadline_of_a_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn only_a_renewed_lease_survives_an_outage_longer_than_its_ttl() {
     let (mut cluster, client) = start(1).await;
     let lost_keys = attach(&client, grant_in(&client, 2, SHORT).await).await;
@@ -97,7 +96,6 @@ async fn only_a_renewed_lease_survives_an_outage_longer_than_its_ttl() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_node_that_is_not_ready_renews_and_expires_leases() {
     let (mut cluster, client) = start(5).await;
     kvctl(&cluster, "keyspace create wide --shards 1 --replicas 5", 0);
@@ -122,7 +120,6 @@ async fn a_node_that_is_not_ready_renews_and_expires_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_dead_home_delays_no_other_renewal_and_loses_no_key() {
     let (mut cluster, client) = start(3).await;
     kvctl(&cluster, "keyspace create apart --shards 2 --replicas 1", 0);
@@ -160,7 +157,6 @@ async fn a_dead_home_delays_no_other_renewal_and_loses_no_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn leases_and_locks_follow_splits_and_merges() {
     let (cluster, client) = start(3).await;
     let (holder, next) = (grant_in(&client, 1, LONG).await, grant_in(&client, 2, LONG).await);
@@ -189,7 +185,6 @@ async fn leases_and_locks_follow_splits_and_merges() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn ten_thousand_leases_are_renewed_in_a_few_entries() {
     let (cluster, client) = start(1).await;
     let grants = stream::iter(0..10_000).map(|_| async { client.grant_lease(LONG).await });
@@ -210,7 +205,6 @@ async fn ten_thousand_leases_are_renewed_in_a_few_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_revocation_deletes_more_keys_than_fit_in_one_entry() {
     let (_cluster, client) = start(1).await;
     let (lease, mut last_keys) = (grant_in(&client, 1, LONG).await, Vec::new());

@@ -15,7 +15,7 @@ async fn wait_for_metric(cluster: &Cluster, name: &str, value: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn waiters_get_a_lock_in_order_and_an_observer_sees_each() {
     let ((cluster, client), name) = (start(3).await, key(1, "lock"));
     kvctl(&cluster, "transfer 1 n1", 0);
@@ -43,7 +43,7 @@ async fn waiters_get_a_lock_in_order_and_an_observer_sees_each() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_waiter_with_an_ended_lease_gets_no_lock() {
     let ((cluster, client), name) = (start(1).await, key(1, "lock"));
     let mut lock = client.lock(name.clone(), grant_in(&client, 1, LONG).await).await.unwrap();
@@ -64,7 +64,7 @@ async fn a_waiter_with_an_ended_lease_gets_no_lock() {
 
 /// The holder stops renewing, but its writers keep the lock's key under shared intents.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_paused_holder_is_fenced_on_another_shard() {
     let ((_cluster, client), name) = (start(3).await, key(1, "lock"));
     for home in [1, 2] {
@@ -95,7 +95,7 @@ async fn a_paused_holder_is_fenced_on_another_shard() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_key_that_commits_after_the_revocation_of_its_lease_is_deleted() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, SHARDS, &[]));
     use_seeded(&mut cluster);

@@ -1,5 +1,7 @@
 //! Writes with a lease or a fence: their responses, retries, order and validation.
 
+#![cfg(feature = "full")]
+
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use quorate_client::txn;
@@ -81,13 +83,11 @@ async fn check_retries(cluster: &Cluster, change: impl FnOnce()) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_retry_gets_its_first_response_after_the_lease_and_lock_have_ended() {
     check_retries(&start(1).await.0, || ()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_retry_gets_its_first_response_after_a_merge_or_split() {
     let (cluster, _) = start(3).await;
     for change in ["shard merge 1 2", "shard split 3"] {
@@ -96,7 +96,6 @@ async fn a_retry_gets_its_first_response_after_a_merge_or_split() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn every_write_method_keeps_its_guards_on_every_node() {
     let (cluster, client) = start(3).await;
     let lease_id = grant_in(&client, 2, LONG).await;
@@ -154,7 +153,6 @@ async fn every_write_method_keeps_its_guards_on_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn no_write_of_a_pipeline_overtakes_one_that_waits_for_another_shard() {
     let (cluster, client) = start(3).await;
     let lock = client.lock(key(1, "lock"), grant_in(&client, 1, LONG).await).await.unwrap();
@@ -192,7 +190,6 @@ async fn pipeline(cluster: &Cluster, node: u64, frame: &v1::PipelineRequest) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn invalid_leases_and_fences_are_refused_with_their_field() {
     let (cluster, client) = start(1).await;
     kvctl(&cluster, "keyspace create log --partition round-robin --replicas 1", 0);

@@ -1,10 +1,11 @@
 //! Generates the Go stubs and runs the example as its page says, then lints and tests it.
 
+#![cfg(feature = "full")]
+
 use quorate_tests::binaries::repository;
 use quorate_tests::needs::{Need, met};
 
 #[test]
-#[ignore = "full tier"]
 fn the_go_example_works_as_written() {
     if !met("the_go_example_works_as_written", Need::GoGrpc) {
         return;

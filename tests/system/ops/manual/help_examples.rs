@@ -1,5 +1,7 @@
 //! Runs the examples in the help of kvctl's everyday commands.
 
+#![cfg(feature = "full")]
+
 use std::assert_matches;
 use std::process::Command;
 
@@ -69,7 +71,6 @@ fn every_everyday_command_has_an_example() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn every_example_works() {
     let mut shell = super::cluster();
     for script in scripts() {

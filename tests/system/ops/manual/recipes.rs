@@ -1,5 +1,7 @@
 //! Runs the recipes against a cluster.
 
+#![cfg(feature = "full")]
+
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -29,7 +31,6 @@ async fn during(recipe: impl Future<Output: std::fmt::Debug>, check: impl Future
 }
 
 #[tokio::test]
-#[ignore = "full tier"]
 async fn from_rust() {
     let shell = cluster();
     let client = connect(&shell).await;
@@ -128,7 +129,6 @@ async fn lock_handle(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn watches_and_leases_outlast_a_frozen_node() {
     let shell = cluster();
     // Enough clients that every node serves watches and renewals.

@@ -85,6 +85,7 @@ async fn every_read_sees_the_state_at_its_cut_on_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg(feature = "full")]
 async fn a_paged_scan_keeps_its_cut_through_a_split_a_merge_and_an_election() {
     let mut cluster = start(3, 1, &[]).await;
     let write_all = async |value| {
@@ -110,7 +111,7 @@ async fn a_paged_scan_keeps_its_cut_through_a_split_a_merge_and_an_election() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_scan_advances_over_keys_that_were_created_after_its_cut() {
     let cluster = start(2, 1, &["--replicas=1"]).await;
     let at = put(&cluster, "z", "old").await;
@@ -125,7 +126,7 @@ async fn a_scan_advances_over_keys_that_were_created_after_its_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_partition_that_is_listed_after_a_cut_is_empty_at_it() {
     let cluster = start(1, 1, &[]).await;
     kvctl(&cluster, "keyspace create users --partition list --list eu=de --replicas 1", 0);
@@ -141,7 +142,7 @@ async fn a_partition_that_is_listed_after_a_cut_is_empty_at_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
+#[cfg(feature = "full")]
 async fn a_cut_never_splits_a_transaction() {
     let mut cluster = Cluster::prepare(ClusterOptions::of(1, 2, &[RETAIN]));
     use_seeded(&mut cluster);

@@ -1,5 +1,7 @@
 //! Trimming by age, by size and for the disk reserve.
 
+#![cfg(feature = "full")]
+
 use std::time::Instant;
 
 use futures::future::join_all;
@@ -16,7 +18,6 @@ async fn wait_compacted(cluster: &Cluster, at: u64) -> Failure {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn trimming_under_a_reader_is_an_error() {
     let cluster = start(1, 1, &[]).await;
     kvctl(&cluster, "keyspace alter default --retention 1s", 0);
@@ -35,7 +36,6 @@ async fn trimming_under_a_reader_is_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn the_size_limit_trims_the_history_and_no_retention_deletes_it() {
     let cluster = start(3, 1, &[]).await;
     kvctl(&cluster, "keyspace alter default --retention-bytes 64KiB", 0);
@@ -60,7 +60,6 @@ async fn the_size_limit_trims_the_history_and_no_retention_deletes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_disk_at_its_reserve_gives_up_its_history() {
     if !met("a_disk_at_its_reserve_gives_up_its_history", Need::LoopMount) {
         return;
@@ -94,7 +93,6 @@ async fn with_large_history(nodes: u64, disk: &SmallDisk) -> (Cluster, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_full_disk_costs_history_only_once_the_majority_needs_it() {
     if !met("a_full_disk_costs_history", Need::LoopMount) {
         return;
@@ -120,7 +118,6 @@ async fn a_full_disk_costs_history_only_once_the_majority_needs_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_leader_does_not_trim_by_a_map_that_may_be_outdated() {
     let mut cluster = start(3, 1, &[]).await;
     kvctl(&cluster, "keyspace create one --shards 1 --replicas 1 --retention-bytes 4KiB", 0);

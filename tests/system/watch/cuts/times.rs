@@ -1,5 +1,7 @@
 //! The time of a cut when shards are idle or lost, or clocks disagree.
 
+#![cfg(feature = "full")]
+
 use std::cell::Cell;
 
 use quorate_proto::v1::ListTransactionsRequest;
@@ -30,7 +32,6 @@ async fn wait_for_barrier(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn no_write_falls_below_a_returned_cut() {
     let (cluster, [fast, slow, _]) = unreplicated(1_500).await;
     for (node, strict) in [(1, false), (2, true), (3, false)] {
@@ -42,7 +43,6 @@ async fn no_write_falls_below_a_returned_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_strict_cut_needs_no_token() {
     let (cluster, [fast, slow, _]) = unreplicated(1_500).await;
     let round = Cell::new(0);
@@ -72,7 +72,6 @@ async fn a_strict_cut_needs_no_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_lost_shard_ends_a_strict_cut() {
     let (mut cluster, [first, second, _]) = unreplicated(0).await;
     cut(&cluster, 3, false).await.unwrap();
@@ -98,7 +97,6 @@ async fn a_lost_shard_ends_a_strict_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_barrier_that_was_dropped_gives_no_cut() {
     let (cluster, [key, ..]) = unreplicated(0).await;
     arm(&cluster, 3, "HoldBarrier");
@@ -113,7 +111,6 @@ async fn a_barrier_that_was_dropped_gives_no_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_cut_does_not_spread_a_wrong_clock() {
     let (mut cluster, [wrong, other, _]) = unreplicated(0).await;
     let ahead = write_alone(&mut cluster, &wrong, 3_600_000).await;
@@ -145,7 +142,6 @@ async fn wait_until_resting(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
 async fn a_cut_of_resting_shards_returns() {
     let cluster = start(3, RESTING_SHARDS, &["--rest-after=1s"]).await;
     for shard in 1..=RESTING_SHARDS {

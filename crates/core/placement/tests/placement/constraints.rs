@@ -15,6 +15,7 @@ use quorate_proto::v1::{
     Partitioner, Placement, ReaderPlacement, RemoveNodeRequest, SetReplicasRequest,
     SetZonesRequest,
 };
+use quorate_testkit::tier::sample;
 
 use super::{Random, World, node};
 
@@ -454,11 +455,5 @@ fn check_random_history(seed: u64) {
 
 #[test]
 fn every_accepted_placement_is_reached_and_stays() {
-    (0..100).for_each(check_random_history);
-}
-
-#[test]
-#[ignore = "full tier"]
-fn every_accepted_placement_is_reached_in_many_more_histories() {
-    (100..600).for_each(check_random_history);
+    (0..sample(8, 600)).for_each(check_random_history);
 }

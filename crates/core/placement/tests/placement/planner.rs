@@ -312,8 +312,8 @@ fn map_bytes(cluster: &ClusterModel) -> usize {
     prost::Message::encoded_len(&ClusterMap { shards: shards.collect(), ..ClusterMap::default() })
 }
 
-/// `cargo test --release -p quorate-placement thousand -- --ignored --nocapture` prints what each
-/// event took; with `QUORATE_PLOT=FILE` it draws what the nodes hold.
+/// `cargo test --profile full -p quorate-placement thousand -- --ignored --nocapture` prints what
+/// each event took; with `QUORATE_PLOT=FILE` it draws what the nodes hold.
 #[test]
 #[ignore = "full tier"]
 fn a_thousand_nodes_settle_with_few_moves() {

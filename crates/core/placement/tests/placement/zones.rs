@@ -2,6 +2,7 @@
 
 use quorate_placement::admin::join;
 use quorate_proto::v1::MapReplica;
+use quorate_testkit::tier::sample;
 
 use super::{World, node};
 
@@ -22,7 +23,7 @@ fn assert_meta_follows(world: &World, case: &str) {
 
 #[test]
 fn meta_follows_the_shards_in_every_layout() {
-    for nodes in 4..=6 {
+    for nodes in 4..=sample(4, 6) {
         for layout in 0..4_usize.pow(nodes - 1) {
             let zone = |at| ['a', 'b', 'c', '-'][layout / 4_usize.pow(at) % 4];
             let zones: String = (0..nodes).map(zone).collect();

@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_storage::{RowKey, RowKind, StorageError};
+use quorate_testkit::tier::sample;
 
 use super::build::{OWNERSHIP, SMALL, START_MS, Step, log};
 use super::build_txn::txn_log;
@@ -110,7 +111,7 @@ fn replay(steps: &[Step], batches: &[(usize, bool)]) -> (MemoryRows, Vec<Option<
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: sample(40, 200), ..ProptestConfig::default() })]
 
     #[test]
     fn batches_and_restarts_change_nothing(

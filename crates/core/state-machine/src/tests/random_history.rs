@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use quorate_proto::raft::v1::{Command, command::Action};
 use quorate_proto::version::LEASE_TIMER_LEVEL;
 use quorate_storage::RowKind;
+use quorate_testkit::tier::sample;
 
 use super::build::{SMALL, START_MS, Shard, add, delete, put, write};
 use super::build_history::{
@@ -185,6 +186,8 @@ fn run(events: Vec<Event>) {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sample(48, 256)))]
+
     #[test]
     fn history_and_leases_match_the_model(events in prop::collection::vec(random_event(), 1..90)) {
         run(events);

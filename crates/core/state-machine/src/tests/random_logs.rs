@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use quorate_proto::raft::v1::{Command, command::Action};
+use quorate_testkit::tier::sample;
 
 use super::{
     build::{OWNERSHIP, SMALL, Shard, Step, lane_log, lane_span, log},
@@ -93,7 +94,7 @@ fn compare_state(shard: &Shard, model: &Model) -> Result<(), TestCaseError> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: sample(40, 400), ..ProptestConfig::default() })]
 
     #[test]
     fn every_answer_and_row_is_the_models(steps in log(120)) {

@@ -5,6 +5,7 @@ use std::assert_matches;
 use proptest::prelude::*;
 use quorate_proto::raft::v1::{Command, SealShard, command::Action};
 use quorate_storage::RowKind;
+use quorate_testkit::tier::sample;
 
 use super::build::*;
 use super::sessions::{add_in, done, rejection};
@@ -85,6 +86,8 @@ fn a_merge_keeps_more_unanswered_writes_than_one_shard_takes() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(sample(48, 256)))]
+
     /// `apply` compares the machine with its rows after each command.
     #[test]
     fn the_child_of_any_parents_equals_its_rows(logs in [log(30), log(30), log(30)]) {

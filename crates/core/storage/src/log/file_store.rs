@@ -347,7 +347,7 @@ fn scan_file(
 ) -> Result<()> {
     let mut offset = FILE_HEADER_BYTES;
     let mut expected = first;
-    while bytes.get(offset..).is_some_and(|rest| rest.iter().any(|byte| *byte != 0)) {
+    while bytes.get(offset..).is_some_and(|rest| !crate::codec::is_zero(rest)) {
         let Some((sequence, len)) = open_envelope(&bytes[offset..], salt) else {
             visit(offset as u64, expected, Err("has an invalid envelope"))?;
             let next =

@@ -36,7 +36,9 @@ fn write_shard(database: &Database, bad: u32) -> ShardStore {
     let mut store = create(database, 1, &budget());
     let mut entry = store.begin(log_id(1), stamp(1));
     for row in 0..ROWS {
-        entry.put(&user(format!("{row:04}")), if row == bad { TEXT } else { b"sound" }).unwrap();
+        // Long enough for the rows to fill many leaves.
+        let record = if row == bad { TEXT.to_vec() } else { vec![b's'; 2_000] };
+        entry.put(&user(format!("{row:04}")), record).unwrap();
     }
     entry.commit();
     checkpoint(&mut store).unwrap();
@@ -56,7 +58,7 @@ fn install_snapshot(store: &mut ShardStore) {
 #[track_caller]
 fn assert_damaged<T>(result: Result<T, StorageError>) {
     let error = result.err();
-    assert_matches!(error, Some(StorageError::Damaged { .. }));
+    assert_matches!(error, Some(StorageError::Damaged { .. } | StorageError::Unreadable { .. }));
 }
 
 #[test]
@@ -74,6 +76,7 @@ fn removal_deletes_the_rows_around_a_bad_page() {
             left = keys.iter().filter(|key| !matches!(tree.get(key), Ok(None))).count();
             remains.delete(&database, &mut cursor, || false).unwrap();
         }
+        assert!(keys.len() >= 200, "only {} keys were stored", keys.len());
         assert!(left < 100, "row {bad}: {left} rows were left before the last step");
 
         write_shard(&database, ROWS).reader().scrub(|_| {}).unwrap();
@@ -87,7 +90,10 @@ fn scrub_snapshot_and_split_report_a_bad_page_and_cleaning_discards_it() {
     let (_dir, database) = rotten(|database| drop(write_shard(database, ROWS / 2)));
     let mut store = open(&database, &budget());
     assert_damaged(store.reader().scrub(|_| {}));
-    assert_damaged(store.pin_snapshot().and_then(|mut it| it.next_chunk().and(it.next_chunk())));
+    let mut source = store.pin_snapshot().unwrap();
+    let mut chunks = std::iter::from_fn(|| source.next_chunk().transpose());
+    assert_damaged(chunks.try_for_each(|chunk| chunk.map(drop)));
+    drop(source);
     let child = ShardInit {
         group: GroupId(8),
         replica: ReplicaId(1),

@@ -37,7 +37,7 @@ fn open(dir: &Path) -> (Database, Tree) {
 
 fn value(row: u64, version: u64) -> Vec<u8> {
     let head = format!("row {row} version {version} ");
-    head.bytes().cycle().take(VALUE_BYTES).collect()
+    head.repeat(VALUE_BYTES.div_ceil(head.len())).as_bytes()[..VALUE_BYTES].to_vec()
 }
 
 /// The version of a row that was found, which must be whole.

@@ -28,7 +28,11 @@ macro_rules! contract {
         }
         mod sled {
             use super::{LogBackend, run_in_dir};
-            $(#[test] fn $rule() { run_in_dir(stringify!($rule), LogBackend::Sled); })*
+            $(
+                #[test]
+                #[ignore = "full tier"]
+                fn $rule() { run_in_dir(stringify!($rule), LogBackend::Sled); }
+            )*
         }
         mod file {
             use super::{LogBackend, run_in_dir};
@@ -65,6 +69,7 @@ contract![
 
 mod random {
     use proptest::prelude::*;
+    use quorate_testkit::tier::sample;
 
     use super::*;
 
@@ -172,7 +177,7 @@ mod random {
     }
 
     proptest! {
-        #![proptest_config(config(100))]
+        #![proptest_config(config(sample(10, 100)))]
 
         #[test]
         fn files_agree_with_the_twin(ops in prop::collection::vec(op(), 1..80)) {
@@ -181,7 +186,7 @@ mod random {
     }
 
     proptest! {
-        #![proptest_config(config(25))]
+        #![proptest_config(config(sample(3, 25)))]
 
         #[test]
         fn sled_agrees_with_the_twin(ops in prop::collection::vec(op(), 1..80)) {

@@ -12,9 +12,10 @@ use quorate_storage::testing::{append, entry};
 use quorate_storage::{
     Database, DeltaBudget, LogBackend, NodeRecords, RecordLog, ShardStore, StorageError,
 };
+use quorate_testkit::tier::sample;
 
 /// The number of flips, spread evenly over the bytes that were ever written.
-const FLIPS: usize = 24;
+const FLIPS: usize = sample(4, 24);
 
 /// A directory with a log, a record of the node, and a shard with a checkpoint.
 fn write_everything(dir: &Path) {

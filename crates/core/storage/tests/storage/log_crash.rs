@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{env, fs};
 
-use crate::support::{at_each_point, copy_dir};
+use crate::support::{STRIDE, at_each_point, copy_dir};
 use quorate_raft::Index;
 use quorate_storage::testing::{
     DirFixture, Groups, Log, LogFixture, LogModel, append, entries, entry, hard_state, key, reset,
@@ -206,7 +206,7 @@ fn kill_at_every_write(backend: LogBackend) {
     });
     // MARK is refreshed by the clock, so a slow run may pass a few points more than a quick one.
     let killed = killed.into_inner();
-    assert!(killed + 12 >= points, "{killed} of {points} points killed");
+    assert!(killed * STRIDE + 12 >= points, "{killed} of {points} points killed");
     println!("{backend:?}: killed at {killed} points");
 }
 
@@ -248,6 +248,7 @@ fn sled_killed_at_every_write_of_recovery() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn files_killed_at_every_write_of_recovery() {
     kill_recovery_at_every_write(LogBackend::File);
 }

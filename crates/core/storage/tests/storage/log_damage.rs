@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quorate_raft::Index;
 use quorate_storage::testing::{Groups, append, encode_record, entries, entry, hard_state, key};
 use quorate_storage::{Database, DatabaseOptions, LogBackend, LogTuning, RecordLog, StorageError};
+use quorate_testkit::tier::sample;
 
 /// A data directory whose database stays open, for logs in files.
 struct Dir {
@@ -90,7 +91,7 @@ fn last_record(dir: &Dir) -> (PathBuf, usize, Vec<u8>) {
 fn a_tail_cut_at_every_byte_is_removed() {
     let dir = Dir::new();
     let (file, before, bytes) = last_record(&dir);
-    for len in before..=bytes.len() {
+    for len in (before..=bytes.len()).rev().step_by(sample(7, 1)) {
         let mut cut = bytes[..len].to_vec();
         let expected = if len == bytes.len() { 5 } else { 4 };
         let groups = open_with(&dir, &file, &cut).unwrap();
@@ -109,7 +110,7 @@ fn a_tail_cut_after_a_clean_stop_is_damage() {
     dir.open(LogBackend::File).unwrap().0.close().unwrap();
     // The closing record would stand in for the others.
     fs::remove_file(dir.files().pop().unwrap()).unwrap();
-    for len in before..bytes.len() {
+    for len in (before..bytes.len()).step_by(sample(7, 1)) {
         let mut cut = bytes[..len].to_vec();
         for rest in [0, bytes.len() - len] {
             cut.resize(len + rest, 0);
@@ -123,7 +124,7 @@ fn a_tail_cut_after_a_clean_stop_is_damage() {
 fn a_flipped_byte_is_the_tail_only_in_the_last_record() {
     let dir = Dir::new();
     let (file, before, bytes) = last_record(&dir);
-    for at in 0..bytes.len() {
+    for at in (0..bytes.len()).step_by(sample(7, 1)) {
         let mut broken = bytes.clone();
         broken[at] ^= 0x10;
         match open_with(&dir, &file, &broken) {

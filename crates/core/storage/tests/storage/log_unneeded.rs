@@ -8,6 +8,7 @@ use quorate_storage::testing::{Groups, append, entries, entry, hard_state, key};
 use quorate_storage::{
     Database, DatabaseOptions, LogBackend, LogTuning, RecordLog, StorageError, read_log,
 };
+use quorate_testkit::tier::sample;
 
 use crate::support::copy_dir;
 
@@ -93,7 +94,7 @@ fn after_a_clean_stop_no_single_byte_or_file_is_needed() {
     assert!(files.len() >= 3, "{files:?}");
     for file in &files {
         let len = fs::read(subject.data().join(file)).unwrap().len();
-        for at in (0..len).step_by(23) {
+        for at in (0..len).step_by(sample(163, 23)) {
             subject.survives(&format!("{file:?} at {at}"), |dir| flip(&dir.join(file), at));
         }
         subject.survives("removed", |dir| fs::remove_file(dir.join(file)).unwrap());

@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_raft::{GroupId, Index, LogId, Membership, NodeId, Replica, ReplicaId, Term};
 use quorate_storage::{
-    TABLES_LEVEL,
     Database, DatabaseOptions, DeltaBudget, HEAD_BYTES, RowKey, RowKind, ScanPin, ScanRange,
-    ShardInit, ShardSpan, ShardStore, StorageError, row_hash,
+    ShardInit, ShardSpan, ShardStore, StorageError, TABLES_LEVEL, row_hash,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -213,6 +212,11 @@ pub fn open_with_partitions(dir: &Path, partition_bytes: u64) -> Database {
 pub fn open_with_versions(dir: &Path, partition_bytes: u64) -> Database {
     let cluster_version = TABLES_LEVEL - 1;
     open_with(dir, &DatabaseOptions { partition_bytes, cluster_version, ..Default::default() })
+}
+
+/// Like [`open_database`], in a cluster that is too old for tables.
+pub fn open_old_database(dir: &Path) -> Database {
+    open_with_versions(dir, DatabaseOptions::default().partition_bytes)
 }
 
 /// Like [`open_database`], with other options.

@@ -11,6 +11,7 @@ use quorate_storage::testing::rot::flip_unnoticed;
 use quorate_storage::{
     DataLoss, Database, DatabaseOptions, DeltaBudget, SEGMENT_BYTES, Space, StorageError,
 };
+use quorate_testkit::tier::sample;
 use tempfile::{TempDir, tempdir};
 
 use crate::layout::leaves;
@@ -153,6 +154,7 @@ fn zero(dir: &Path, part: Range<usize>) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_salvage_of_an_undamaged_database_equals_the_view_of_sled() {
     let (mut subject, mut random) = (Subject::new(), 1_u64);
     for round in 0..4 {
@@ -247,17 +249,18 @@ fn sweep(subject: &Subject, count: usize, is_sector: bool) -> Vec<Option<DataLos
 
 #[test]
 fn a_damaged_byte_costs_at_most_one_page() {
-    let losses = sweep(&Subject::with_rows(300), 60, false);
+    let losses = sweep(&Subject::with_rows(300), sample(12, 60), false);
     assert!(losses.contains(&None) && losses.contains(&Some(DataLoss::Rows)), "{losses:?}");
 }
 
 #[test]
 fn a_damaged_sector_costs_a_few_pages() {
-    let losses = sweep(&Subject::with_rows(300), 60, true);
+    let losses = sweep(&Subject::with_rows(300), sample(12, 60), true);
     assert!(losses.contains(&Some(DataLoss::Tail)), "{losses:?}");
 }
 
 #[test]
+#[ignore = "full tier"]
 fn damage_in_completed_segments_costs_as_little() {
     let subject = Subject::with_rows(6_000);
     assert!(messages(&subject.dir()).last().unwrap().segment >= 2);
@@ -422,6 +425,7 @@ fn without_room_the_error_names_the_space_and_nothing_changes() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_rebuild_that_is_interrupted_at_any_sync_is_repeated() {
     let subject = Subject::with_rows(30);
     drop(open_database(&subject.dir()));

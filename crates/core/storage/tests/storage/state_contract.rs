@@ -8,9 +8,10 @@ use crate::model::*;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_storage::{
-    VALUE_FILES_LEVEL, CheckpointJob, Database, DeltaBudget, FinishedCheckpoint, Lookup, RowKey, RowKind, ScanPin,
-    ScanRange, ShardStore,
+    CheckpointJob, Database, DeltaBudget, FinishedCheckpoint, Lookup, RowKey, RowKind, ScanPin,
+    ScanRange, ShardStore, VALUE_FILES_LEVEL,
 };
+use quorate_testkit::tier::sample;
 use tempfile::TempDir;
 
 /// So small that the few rows of a run are divided, merged and converted in many steps.
@@ -212,7 +213,9 @@ impl Run {
                 self.job = job.or(self.job);
             }
             Step::EnableTables(true) => self.node.database.raise_cluster_version(VALUE_FILES_LEVEL),
-            Step::EnableTables(false) => self.other.database.raise_cluster_version(VALUE_FILES_LEVEL),
+            Step::EnableTables(false) => {
+                self.other.database.raise_cluster_version(VALUE_FILES_LEVEL)
+            }
             Step::FreezeToCompact => self.job = self.node.store.freeze_to_compact().or(self.job),
             Step::Run => {
                 if let Some(job) = self.job.take() {
@@ -351,7 +354,7 @@ impl Run {
 
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: 80,
+        cases: sample(8, 80),
         // A case opens databases; unbounded shrinking would look like a test that hangs.
         max_shrink_iters: 300,
         failure_persistence: None,

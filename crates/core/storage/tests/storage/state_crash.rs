@@ -18,10 +18,12 @@ use std::sync::{Arc, Mutex};
 
 use crate::layout::{assert_no_garbage, files, leaves};
 use crate::model::*;
-use crate::support::at_each_point;
+use crate::support::{STRIDE, at_each_point};
 use bytes::Bytes;
 use quorate_raft::SnapshotMeta;
-use quorate_storage::{VALUE_FILES_LEVEL, Database, DeltaBudget, RowKey, RowKind, ShardStore, crash};
+use quorate_storage::{
+    Database, DeltaBudget, RowKey, RowKind, ShardStore, VALUE_FILES_LEVEL, crash,
+};
 
 /// The variable that gives a child its directory and its crash point.
 const CHILD: &str = "QUORATE_STATE_CRASH_CHILD";
@@ -270,8 +272,9 @@ fn kill_at_each_point(layout: Layout) {
         let left = inspect(layout, dir.path(), &model);
         seen.lock().unwrap().insert(left);
     });
-    // Every possible state was left by some kill.
+    // A kill at every point leaves every possible state.
     let expected = [None, Some(0), Some(3), Some(5), Some(6), Some(8), Some(9), Some(11)];
     let expected = expected.into_iter().chain([INSTALLED, 16, 17, 19].map(Some)).collect();
-    assert_eq!(seen.into_inner().unwrap(), expected);
+    let seen = seen.into_inner().unwrap();
+    assert!(seen.is_subset(&expected) && (STRIDE > 1 || seen == expected), "{seen:?}");
 }

@@ -40,7 +40,7 @@ fn fixture() -> Fixture {
 
 /// The same in the layout before tables, where each row has entries of its own in the tree.
 fn row_versions() -> Fixture {
-    fixture_in(|dir| open_with_versions(dir, 8 << 20))
+    fixture_in(open_old_database)
 }
 
 fn fixture_in(open: impl FnOnce(&Path) -> Database) -> Fixture {
@@ -82,16 +82,19 @@ fn is_damaged<T>(result: Result<T, StorageError>) -> bool {
 /// Checks that every reader of the whole state detects the damage.
 fn assert_detected_by_all(store: &ShardStore) {
     assert!(is_damaged(store.reader().scrub(|_| {})), "scrub");
-    let mut source = store.pin_snapshot().unwrap();
-    let mut sent = std::iter::from_fn(|| source.next_chunk().transpose());
-    assert!(sent.any(is_damaged), "snapshot");
+    let sent = store.pin_snapshot().and_then(|mut source| {
+        std::iter::from_fn(|| source.next_chunk().transpose()).try_for_each(|it| it.map(drop))
+    });
+    assert!(is_damaged(sent), "snapshot");
 }
 
 #[test]
 fn a_changed_lost_or_misplaced_leaf_is_never_read_as_a_wrong_or_absent_row() {
     // Small partitions spread the rows over several tables.
     let fixture = fixture_in(|dir| open_with_partitions(dir, 512));
-    let (tree, entries, rows) = (fixture.tree(), fixture.entries(), fixture.model.newest());
+    let (tree, mut entries, rows) = (fixture.tree(), fixture.entries(), fixture.model.newest());
+    // The other keys only keep the leaves on separate pages.
+    entries.retain(|(_, leaf)| !leaf.is_empty());
     let mut partly_readable = 0;
     for (at, (key, leaf)) in entries.iter().enumerate() {
         let mut flipped = leaf.clone();
@@ -99,8 +102,14 @@ fn a_changed_lost_or_misplaced_leaf_is_never_read_as_a_wrong_or_absent_row() {
         flipped[bit / 8] ^= 1 << (bit % 8);
         let neighbour = &entries[(at + 1) % entries.len()].1;
         for damaged in [Some(&flipped), Some(neighbour), None] {
-            damaged.map_or_else(|| tree.remove(key), |bytes| tree.insert(key, bytes)).unwrap();
-            let store = fixture.open();
+            damaged.map_or_else(|| tree.remove(key), |bytes| tree.overwrite(key, bytes)).unwrap();
+            let (database, budget) = (&fixture.database, &fixture.budget);
+            let opened = ShardStore::open_all(database, budget).unwrap().remove(&GROUP).unwrap();
+            // A node does the same if the manifest or an index is damaged.
+            let store = opened.unwrap_or_else(|error| {
+                assert!(error.is_damage(), "leaf {at}: {error}");
+                ShardStore::without_rows(database, GROUP, Arc::clone(budget)).unwrap()
+            });
             let reader = store.reader();
             let reads = rows.iter().map(|(row, record)| {
                 reader.get(row).map(|found| assert_eq!(found.as_ref(), Some(record), "leaf {at}"))
@@ -109,7 +118,7 @@ fn a_changed_lost_or_misplaced_leaf_is_never_read_as_a_wrong_or_absent_row() {
             assert!(failed > 0, "no read met the damage of leaf {at}");
             partly_readable += usize::from(failed < rows.len());
             assert_detected_by_all(&store);
-            tree.insert(key, leaf).unwrap();
+            tree.overwrite(key, leaf).unwrap();
         }
     }
     assert!(partly_readable > 0, "damage to one block of rows spares the others");

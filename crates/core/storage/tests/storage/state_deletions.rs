@@ -125,6 +125,7 @@ impl Shard {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn every_kind_of_read_gets_the_tombstones_of_the_delta_or_a_table_removed() {
     let reads = [
         (Read::Forward, RowKind::Expiry),
@@ -171,6 +172,7 @@ fn tombstones_among_live_rows_or_outside_the_range_cost_nothing() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_queue_that_is_consumed_steadily_has_a_cheap_head_and_causes_little_copying() {
     let mut shard = Shard::new(RowKind::User);
     let (all, mut checkpoints) = (shard.written_leaves(), 0);
@@ -189,6 +191,7 @@ fn a_queue_that_is_consumed_steadily_has_a_cheap_head_and_causes_little_copying(
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_deletion_of_a_third_of_the_keys_needs_no_reader() {
     let mut shard = Shard::new(RowKind::User);
     shard.delete(0..6_000);

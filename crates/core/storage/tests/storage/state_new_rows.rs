@@ -41,22 +41,25 @@ fn assert_has(store: &ShardStore, numbers: Range<u32>) {
 
 #[test]
 fn the_filter_grows_with_the_tree_and_hides_no_row() {
-    let dir = tempfile::tempdir().unwrap();
-    let (database, budget) = (open_database(dir.path()), DeltaBudget::with_cache(1 << 30, 0));
-    let mut store = create(&database, 1, &Arc::new(budget));
-    for step in 0..60 {
-        load(&mut store, step * 100..(step + 1) * 100);
+    for open in [open_database, open_old_database] {
+        let dir = tempfile::tempdir().unwrap();
+        let (database, budget) = (open(dir.path()), DeltaBudget::with_cache(1 << 30, 0));
+        let mut store = create(&database, 1, &Arc::new(budget));
+        for step in 0..60 {
+            load(&mut store, step * 100..(step + 1) * 100);
+        }
+        // The first filter of row versions, of 51 words, would be wrong for all.
+        let reads = needless_reads(&store);
+        assert!(reads < 300, "{reads}");
+        assert_has(&store, 0..6_000);
     }
-    // The first filter, of 51 words, would be wrong for all.
-    let reads = needless_reads(&store);
-    assert!(reads < 300, "{reads}");
-    assert_has(&store, 0..6_000);
 }
 
+/// Tables store their filters, but that of row versions is only in memory.
 #[test]
 fn after_a_start_several_checkpoints_fill_a_filter_once_it_is_missed() {
     let dir = tempfile::tempdir().unwrap();
-    let database = open_database(dir.path());
+    let database = open_old_database(dir.path());
     let budget = Arc::new(DeltaBudget::with_cache(1 << 30, 0));
     load(&mut create(&database, 1, &budget), 0..4_000);
     let mut store = open(&database, &budget);
@@ -73,7 +76,7 @@ fn after_a_start_several_checkpoints_fill_a_filter_once_it_is_missed() {
 }
 
 #[test]
-fn new_rows_take_a_quarter_of_the_cache_and_leave_nothing_to_clean() {
+fn new_rows_take_a_quarter_of_the_cache() {
     const CACHE: u64 = 1 << 20;
     let dir = tempfile::tempdir().unwrap();
     let database = open_database(dir.path());
@@ -82,11 +85,21 @@ fn new_rows_take_a_quarter_of_the_cache_and_leave_nothing_to_clean() {
     // Short steps, because the rows that a write has not found are cached too.
     for step in 0..50 {
         load(&mut store, step * 100..(step + 1) * 100);
-        assert!(store.gc_job().is_none());
     }
     let used = budget.cache_used();
     assert!((CACHE / 5..CACHE / 3).contains(&used), "{used} bytes");
     assert_has(&store, 0..5_000);
+}
+
+#[test]
+fn new_row_versions_leave_nothing_to_clean() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open_old_database(dir.path());
+    let mut store = create(&database, 1, &Arc::default());
+    for step in 0..50 {
+        load(&mut store, step * 100..(step + 1) * 100);
+        assert!(store.gc_job().is_none());
+    }
     load(&mut store, 0..1);
     assert!(store.gc_job().is_some(), "a version was superseded");
 }

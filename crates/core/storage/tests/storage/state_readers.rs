@@ -16,8 +16,9 @@ use quorate_storage::{
     ROW_KEY_BYTES_MAX, RowKey, RowKind, SCAN_PINS_MAX, ScanRange, ShardReader, ShardStore,
     StorageError, VALUE_FILES_LEVEL,
 };
+use quorate_testkit::tier::sample;
 
-const ENTRIES: u64 = 3_000;
+const ENTRIES: u64 = sample(750, 3_000);
 /// Rows that every entry writes, all with its index.
 const ROWS: u64 = 40;
 
@@ -136,6 +137,7 @@ fn readers_see_one_state_each_without_a_cache() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn readers_see_one_state_each_of_row_versions() {
     run_beside_readers(0, u64::MAX);
 }
@@ -217,7 +219,7 @@ fn overwritten(store: &mut ShardStore, entries: std::ops::RangeInclusive<u64>) {
 #[test]
 fn versions_wait_for_their_pins() {
     let dir = tempfile::tempdir().unwrap();
-    let database = open_database(dir.path());
+    let database = open_old_database(dir.path());
     let budget = Arc::new(DeltaBudget::default());
     let mut store = create(&database, 1, &budget);
     let clean = |store: &ShardStore| store.gc_job().map_or((), |job| job.run().unwrap());
@@ -359,7 +361,7 @@ fn the_largest_rows_go_through_tree_and_snapshot() {
 /// Only the sender (0) or the receiver (1) has tables.
 fn send_the_largest_rows(with_tables: usize) {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let engines = dirs.each_ref().map(|dir| open_with_versions(dir.path(), 8 << 20));
+    let engines = dirs.each_ref().map(|dir| open_old_database(dir.path()));
     engines[with_tables].raise_cluster_version(VALUE_FILES_LEVEL);
     let budget = Arc::new(DeltaBudget::with_cache(64 << 20, 0));
     let [mut store, mut other] = [1, 2].map(|id| create(&engines[id as usize - 1], id, &budget));

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId};
 use quorate_storage::{
-    VALUE_FILES_LEVEL, Database, DeltaBudget, Destination, Lookup, ReshardCopy, RowKey, RowKind, ScanRange, ShardInit,
-    ShardSpan, ShardStore,
+    Database, DeltaBudget, Destination, Lookup, ReshardCopy, RowKey, RowKind, ScanRange, ShardInit,
+    ShardSpan, ShardStore, VALUE_FILES_LEVEL,
 };
 
 use crate::layout::{assert_no_garbage, leaves};

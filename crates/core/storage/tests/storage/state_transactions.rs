@@ -2,10 +2,12 @@
 
 use std::assert_matches;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_raft::{GroupId, ReplicaId};
+use quorate_storage::testing::rot;
 use quorate_storage::{
     Database, Destination, Lookup, ROW_KEY_BYTES_MAX, ReshardCopy, RowKey, RowKind, SCAN_PINS_MAX,
     ScanRange, ShardInit, ShardSpan, ShardStore, StorageError, Transaction,
@@ -13,7 +15,7 @@ use quorate_storage::{
 
 use crate::model::{
     Model, State, Write, apply_to_store, assert_state, checkpoint, create, log_id, membership,
-    open, open_database, stamp, user,
+    open, open_database, open_old_database, stamp, user,
 };
 
 /// A store and its model.
@@ -26,8 +28,16 @@ struct Shard {
 
 impl Shard {
     fn new() -> Shard {
+        Shard::in_database(open_database)
+    }
+
+    fn with_versions() -> Shard {
+        Shard::in_database(open_old_database)
+    }
+
+    fn in_database(open: fn(&Path) -> Database) -> Shard {
         let dir = tempfile::tempdir().unwrap();
-        let database = open_database(dir.path());
+        let database = open(dir.path());
         let store = create(&database, 1, &Arc::default());
         Shard { store, model: Model::default(), database, _dir: dir }
     }
@@ -129,7 +139,13 @@ fn a_pin_uses_the_cache_only_while_it_holds_the_pinned_rows() {
 
 #[test]
 fn a_shard_has_the_new_formats_only_while_it_has_new_rows() {
-    let (mut shard, mut receiver) = (Shard::new(), Shard::new());
+    check_formats(Shard::new, 4);
+    check_formats(Shard::with_versions, 1);
+}
+
+/// `lowest` is the format that the layout needs in a header.
+fn check_formats(new: fn() -> Shard, lowest: u8) {
+    let (mut shard, mut receiver) = (new(), new());
     shard.apply([Write::Put(RowKey::new(RowKind::Session, 0, b"s"), "response".into())]);
     for &kind in RowKind::ALL.iter().filter(|kind| **kind > RowKind::Meta) {
         let key = RowKey::new(kind, 0, &[0xff; ROW_KEY_BYTES_MAX]);
@@ -146,7 +162,7 @@ fn a_shard_has_the_new_formats_only_while_it_has_new_rows() {
             chunks.iter().for_each(|chunk| installer.write(chunk).unwrap());
             receiver.store.adopt(installer.finish().unwrap());
             for store in [&shard.store, &receiver.store] {
-                assert_eq!(store.header().format(), format);
+                assert_eq!(store.header().format(), format.max(lowest));
                 assert_state(store, shard.model.applied(), shard.model.newest());
                 store.reader().scrub(|_| {}).unwrap();
             }
@@ -211,8 +227,23 @@ fn splits_and_merges_route_by_embedded_keys_and_follow_deletions() {
 }
 
 #[test]
+fn a_copy_with_a_changed_row_fails_its_digest_check() {
+    for (kept, record) in rows("1a *1") {
+        let mut shard = Shard::new();
+        let others = rows("1a *1").filter(|(key, _)| *key != kept);
+        shard.apply(others.map(|(key, record)| Write::Put(key, record)));
+        shard.apply([Write::Put(kept, [&record[..], b"sound"].concat().into())]);
+        checkpoint(&mut shard.store);
+        let tree = shard.database.tree(shard.store.header().tree_name().as_bytes()).unwrap();
+        assert_eq!(rot::rewrite(&tree, b"sound", b"wrong"), 1);
+        let copy = start_copy(&shard.database, std::slice::from_ref(&shard.store), &[(8, "", "")]);
+        assert!(finish_copy(copy).unwrap_err().is_damage());
+    }
+}
+
+#[test]
 fn a_copy_that_lacks_any_new_row_fails_its_digest_check() {
-    let mut shard = Shard::new();
+    let mut shard = Shard::with_versions();
     shard.apply(puts("1a *1"));
     checkpoint(&mut shard.store);
     let tree = shard.database.tree(shard.store.header().tree_name().as_bytes()).unwrap();

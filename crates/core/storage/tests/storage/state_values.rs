@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_raft::{Membership, NodeId, Replica, ReplicaId};
-use quorate_storage::{DatabaseOptions, ValueBackend, Database, DeltaBudget, ShardStore, row_hash};
+use quorate_storage::{Database, DatabaseOptions, DeltaBudget, ShardStore, ValueBackend, row_hash};
 
 use crate::layout::{assert_no_garbage, leaves};
 use crate::model::*;
-use crate::value_files::options;
 use crate::state_tables::start_copy;
+use crate::value_files::options;
 
 /// Nine values are enough for a partition of their own.
 pub const PARTITION_BYTES: u64 = 64 << 10;

@@ -4,13 +4,18 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Calls `check` with each crash point from 1 to `points`, on this many threads: the children that
-/// it starts mostly block on the disk.
+use quorate_testkit::tier::sample;
+
+/// The distance between the crash points that a test tries.
+pub const STRIDE: u64 = sample(17, 1);
+
+/// Calls `check` with the crash points from 1 to `points`, [`STRIDE`] apart, on this many threads:
+/// the children that it starts mostly block on the disk.
 pub fn at_each_point(points: u64, threads: usize, check: impl Fn(u64) + Sync) {
     let next = AtomicU64::new(1);
     let work = || {
         loop {
-            let point = next.fetch_add(1, Ordering::Relaxed);
+            let point = next.fetch_add(STRIDE, Ordering::Relaxed);
             if point > points {
                 return;
             }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_storage::{
-    VALUE_FILES_LEVEL, Database, DatabaseOptions, OrphanTree, ShardStore, Space, StorageError, ValueBackend,
+    Database, DatabaseOptions, OrphanTree, ShardStore, Space, StorageError, VALUE_FILES_LEVEL,
+    ValueBackend,
 };
 
 use crate::layout::files;

@@ -217,6 +217,7 @@ fn a_node_that_restarts_is_accepted_soon_after_a_late_report_is_taken_back() {
 
 /// Node 2 is of a large cluster, and lists the original of node 3 in full only once.
 #[test]
+#[ignore = "full tier"]
 fn a_repeat_evicts_a_copy_and_keeps_it_out_for_the_stated_interval() {
     let mut scene = Partition::new();
     let one = scene.start(1, &[2, 3]);

@@ -188,6 +188,7 @@ fn a_protocol_violation_closes_the_link_with_an_error() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_link_without_a_hello_is_not_kept() {
     let (_fixture, _node, caller) = node_and_caller(2);
     let status = caller.link(vec![]).map(|_| ()).unwrap_err();

@@ -149,6 +149,7 @@ fn closed_loop(clients: u64) -> f64 {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_closed_loop_of_256_clients_keeps_its_rate_and_sees_no_error() {
     let [one, some, many] = [1, 64, 256].map(closed_loop);
     assert!(some >= 2.0 * one && many >= 0.9 * some);
@@ -165,6 +166,7 @@ fn assert_keeps_throughput(workload: Workload, capacity: u64) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn overloaded_accounts_keep_their_throughput_and_refuse_the_excess_early() {
     assert_keeps_throughput(across_shards, CAPACITY);
 }
@@ -189,6 +191,7 @@ fn the_queue_drains_after_a_slow_network() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn other_keys_and_strict_cuts_go_on_and_the_overload_ends_with_its_cause() {
     run(async |world| {
         let load = OpenLoop { world, workload: across_shards, timeout: ms(10_000) };

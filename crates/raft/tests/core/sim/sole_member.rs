@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_raft::invariants::Mark;
 use quorate_raft::{Entry, EntryKind, Membership, MembershipChange, Raft};
+use quorate_testkit::tier::sample;
 
 use super::cluster::Cluster;
 use super::driver::Event;
@@ -128,7 +129,7 @@ fn a_forced_sole_member_keeps_its_log_and_grows_again() {
     let seeds = number("QUORATE_SIM_SEEDS");
     let first = seeds.and(number("QUORATE_SEED")).unwrap_or(0) % (1 << 48);
     let mut cases = BTreeSet::new();
-    for seed in first..first + seeds.unwrap_or(100) {
+    for seed in first..first + seeds.unwrap_or(sample(20, 100)) {
         println!("QUORATE_SIM_SEEDS=1 QUORATE_SEED={seed}");
         let (plan, weather) = (Plan::of(seed), Weather { overtaking: true, ..Weather::FAIR });
         // Nodes always use pre-vote. Without it, another survivor could raise the term faster than
@@ -140,5 +141,6 @@ fn a_forced_sole_member_keeps_its_log_and_grows_again() {
         take_over(&mut cluster, survivor, &mut cases);
         grow(&mut cluster, survivor);
     }
-    assert!(seeds.is_some() || cases.len() == Case::Repeated as usize + 1, "only {cases:?}");
+    let may_miss = seeds.is_some() || sample(true, false);
+    assert!(may_miss || cases.len() == Case::Repeated as usize + 1, "only {cases:?}");
 }

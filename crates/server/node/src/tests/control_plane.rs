@@ -32,8 +32,9 @@ use std::time::{Duration, Instant};
 
 use history::{Event, History, Property};
 use quorate_proto::version::{FEATURE_LEVEL, RECOVERY_LEVEL};
+use quorate_testkit::tier::sample;
 
-const SEEDS: u64 = 20;
+const SEEDS: u64 = sample(5, 20);
 
 fn number(variable: &str) -> Option<u64> {
     let value = std::env::var(variable).ok()?;
@@ -68,9 +69,10 @@ fn the_control_plane_survives_random_faults() {
         seed += 1;
     }
     println!("of {} seeds, these had each event: {counts:#?}", seed - first);
-    // A few seeds other than the default ones can miss a rare event by chance.
+    // A sample, or a few seeds other than the first ones, can miss a rare event by chance.
     let is_complete = counts.len() == Event::COUNT;
-    assert!(is_complete || first != 0 && end.is_none(), "an event has never occurred");
+    let may_miss = (first != 0 || SEEDS < 20) && end.is_none();
+    assert!(is_complete || may_miss, "an event has never occurred");
 }
 
 #[test]

@@ -226,6 +226,7 @@ fn common(key: &'static str) -> Common {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn every_reason_is_the_same_over_every_way() {
     block_on(async {
         let asked = Node::of_shards(2, vec![holder("")], SHARDS, |_| {});

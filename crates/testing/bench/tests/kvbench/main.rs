@@ -153,7 +153,6 @@ fn assert_plausible(report: &Value, contenders: &[&str]) {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn ours_alone_is_measured_and_nothing_is_left() {
     slots::run_alone();
     let directory = directory();
@@ -170,7 +169,6 @@ fn ours_alone_is_measured_and_nothing_is_left() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn etcd_is_measured_beside_ours() {
     slots::run_alone();
     if !needs::met("kvbench::etcd_is_measured_beside_ours", Need::Etcd) {
@@ -204,7 +202,6 @@ fn etcd_is_measured_beside_ours() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn transactions_of_two_puts_are_compared_with_etcd_and_another_binary() {
     slots::run_alone();
     let directory = directory();
@@ -233,7 +230,6 @@ fn transactions_of_two_puts_are_compared_with_etcd_and_another_binary() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn the_slower_of_two_programs_is_told_apart() {
     slots::run_alone();
     let (directory, beside) = (directory(), directory());
@@ -257,7 +253,6 @@ fn the_slower_of_two_programs_is_told_apart() {
 
 /// Runs the scenarios that fit into a minute. The others use the same code.
 #[test]
-#[ignore = "full tier"]
 fn a_table_has_every_figure_of_its_chapters() {
     slots::run_alone();
     if !needs::met("kvbench::a_table_has_every_figure_of_its_chapters", Need::Etcd) {
@@ -308,7 +303,6 @@ fn started(directory: &Path) -> Process {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn signals_end_the_servers_and_remove_their_data() {
     slots::run_alone();
     for sent in [Signal::INT, Signal::TERM] {
@@ -326,7 +320,6 @@ fn signals_end_the_servers_and_remove_their_data() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn a_kill_of_kvbench_ends_our_servers() {
     slots::run_alone();
     let directory = directory();
@@ -339,7 +332,6 @@ fn a_kill_of_kvbench_ends_our_servers() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn invalid_arguments_give_a_message_and_an_exit_code() {
     slots::run_alone();
     for (arguments, sentence) in [
@@ -371,7 +363,6 @@ fn invalid_arguments_give_a_message_and_an_exit_code() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn transactions_are_compared_with_puts() {
     slots::run_alone();
     let directory = directory();
@@ -393,7 +384,6 @@ fn transactions_are_compared_with_puts() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn watches_and_leases_are_measured() {
     slots::run_alone();
     let directory = directory();
@@ -430,7 +420,6 @@ fn watches_and_leases_are_measured() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn the_etcd_api_is_compared_with_etcd() {
     slots::run_alone();
     if !needs::met("the_etcd_api_is_compared_with_etcd", Need::Etcd) {
@@ -450,7 +439,6 @@ fn the_etcd_api_is_compared_with_etcd() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn secure_clusters_are_compared_with_plain_ones() {
     slots::run_alone();
     let directory = directory();
@@ -480,7 +468,6 @@ fn secure_clusters_are_compared_with_plain_ones() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn crdt_updates_are_compared_with_puts() {
     slots::run_alone();
     let directory = directory();
@@ -498,7 +485,6 @@ fn crdt_updates_are_compared_with_puts() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn backups_restores_and_mirrors_are_measured() {
     slots::run_alone();
     let directory = directory();
@@ -515,7 +501,6 @@ fn backups_restores_and_mirrors_are_measured() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn expiry_is_measured() {
     slots::run_alone();
     let directory = directory();
@@ -531,7 +516,6 @@ fn expiry_is_measured() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn both_stores_are_measured_and_plotted_at_each_size() {
     slots::run_alone();
     if !needs::met("kvbench::both_stores_are_measured_and_plotted_at_each_size", Need::Etcd) {
@@ -567,7 +551,6 @@ fn values(directory: &Path) -> Command {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn both_apis_are_compared_with_etcd_by_value_size() {
     slots::run_alone();
     if !needs::met("kvbench::both_apis_are_compared_with_etcd_by_value_size", Need::Etcd) {
@@ -613,7 +596,6 @@ fn both_apis_are_compared_with_etcd_by_value_size() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn one_row_of_two_binaries_is_profiled_and_shows_its_errors() {
     slots::run_alone();
     let (directory, beside) = (directory(), directory());
@@ -669,7 +651,6 @@ fn gated(arguments: &[&str], codes: &[i32]) -> Value {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn gray_faults_are_measured_through_both_apis() {
     if !needs::met("kvbench gray", Need::Nftables) || !needs::met("kvbench gray", Need::Fuse) {
         return;
@@ -683,7 +664,6 @@ fn gray_faults_are_measured_through_both_apis() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn throughput_is_plotted_by_offered_load() {
     let plot = tempfile::NamedTempFile::new().unwrap();
     // A run this short may miss a gate. The step `gates` of the release tier enforces them.

@@ -21,7 +21,6 @@ fn scale(directory: &Path) -> Command {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn a_growing_cluster_is_measured_within_its_quotas() {
     slots::run_alone();
     let test = "kvbench::a_growing_cluster_is_measured_within_its_quotas";
@@ -58,7 +57,6 @@ fn a_growing_cluster_is_measured_within_its_quotas() {
 }
 
 #[test]
-#[ignore = "full tier"]
 fn cgroups_are_removed_after_a_signal() {
     slots::run_alone();
     if !needs::met("kvbench::cgroups_are_removed_after_a_signal", Need::ControlGroups) {

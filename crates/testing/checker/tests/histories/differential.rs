@@ -4,6 +4,7 @@
 use quorate_checker::{
     Action, Event, Expect, Header, History, Options, Outcome, Response, Row, Step, check,
 };
+use quorate_testkit::tier::sample;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -153,7 +154,7 @@ const VERSIONS: [&str; 7] = [
 ];
 
 /// Histories with one answer changed, on which the two ways to judge must agree.
-const MUTATED: u64 = 2_000;
+const MUTATED: u64 = sample(200, 2_000);
 
 #[test]
 fn the_order_of_versions_agrees_with_the_search() {

@@ -4,6 +4,7 @@ use quorate_checker::{
     Action, Decision, Event, Expect, Header, History, Level, Operation, Options, Outcome, Receipt,
     Response, Row, Step, Verdict, check,
 };
+use quorate_testkit::tier::sample;
 
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -225,7 +226,7 @@ fn the_log_has_what_was_answered_and_nothing_else() {
 #[test]
 fn the_log_shows_that_a_key_was_not_removed() {
     let (mut missed, mut mutants) = (0, 0);
-    for seed in 0..600 {
+    for seed in 0..sample(150, 600) {
         let mut random = SmallRng::seed_from_u64(seed);
         let size = Size { unknown: 30, ..SMALL };
         let (mut history, log) = with_log(&mut random, Workload::Register, size);
@@ -257,5 +258,8 @@ fn the_log_shows_that_a_key_was_not_removed() {
         let report = check(&history, &Options::default());
         assert_eq!(report.verdict, Verdict::Violation, "seed {seed}");
     }
-    assert!(mutants > 300 && missed > mutants / 10, "{missed} of {mutants} missed without the log");
+    assert!(
+        mutants > sample(75, 300) && missed > mutants / 10,
+        "{missed} of {mutants} missed without the log"
+    );
 }

@@ -17,16 +17,17 @@ use std::collections::BTreeMap;
 use model::{SMALL, Size, Workload};
 use mutants::Mutate;
 use quorate_checker::{Options, Verdict, check};
+use quorate_testkit::tier::sample;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 /// Small histories that are judged: by another implementation, and as true ones of all workloads.
-const HISTORIES: u64 = 10_000;
+const HISTORIES: u64 = sample(1_000, 10_000);
 
 const WORKLOADS: u64 = 6;
 
 /// Mutants of each sort, of which each workload has several.
-const MUTANTS: u64 = 300;
+const MUTANTS: u64 = sample(30, 300);
 
 fn accepts(workload: Workload) {
     for seed in 0..HISTORIES.div_ceil(WORKLOADS) {

@@ -1,5 +1,7 @@
 //! The responses that need a limit, an outage or authentication.
 
+#![cfg(feature = "full")]
+
 use std::collections::BTreeSet;
 
 use quorate_tests::cluster::TIMEOUT;

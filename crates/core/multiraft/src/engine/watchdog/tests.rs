@@ -202,6 +202,7 @@ impl Writer {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn time_in_which_the_whole_process_stands_still_is_not_the_disks() {
     if std::env::var_os(CHILD).is_some() {
         return write_without_end();

@@ -71,6 +71,12 @@ fn grow_and_rest(nodes: u64, rate: f64, seed: u64, seconds: u64) {
 }
 
 #[test]
+fn a_doubled_cluster_spreads_its_load() {
+    grow_and_rest(6, 2_000.0, 1, HOUR);
+}
+
+#[test]
+#[ignore = "full tier"]
 fn added_nodes_take_their_share_within_five_minutes() {
     for nodes in [4, 6, 9, 12] {
         for (rate, seed) in
@@ -103,6 +109,7 @@ fn shards_that_can_be_spread_are_not_split() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_idle_cluster_only_evens_out_its_counts() {
     for (nodes, rate) in [(4, 0.0), (5, 0.0), (6, 0.0), (6, 50.0), (8, 0.0), (9, 0.0), (12, 50.0)] {
         let mut cluster = grown(nodes, "", Workload::uniform(rate), 1);
@@ -116,6 +123,7 @@ fn an_idle_cluster_only_evens_out_its_counts() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn growth_and_draining_copy_little_more_than_they_must() {
     let mut cluster = grown(3, "", Workload::uniform(3_000.0).with_bytes(15 * GIB), 1);
     cluster.run(HOUR);
@@ -131,6 +139,7 @@ fn growth_and_draining_copy_little_more_than_they_must() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn busy_shards_are_spread_among_many_idle_ones() {
     let mut cluster = settled(6, "abc");
     cluster.create(hashed(200), Workload::uniform(0.0).with_bytes(GIB));
@@ -141,6 +150,7 @@ fn busy_shards_are_spread_among_many_idle_ones() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_hot_prefix_is_split_and_a_moving_one_costs_few_copies() {
     let hot = |first: usize| {
         let weight = |key| if (first..first + 100).contains(&key) { 400.0 } else { 1.0 };
@@ -159,6 +169,7 @@ fn a_hot_prefix_is_split_and_a_moving_one_costs_few_copies() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn zipfian_loads_are_spread_as_far_as_their_hottest_key_allows() {
     for (nodes, seed) in [(3, 1), (6, 2), (9, 3), (24, 4)] {
         let workload = Workload::weighted(5_000.0, |key| (key as f64 + 1.0).powf(-0.99));
@@ -175,6 +186,7 @@ fn zipfian_loads_are_spread_as_far_as_their_hottest_key_allows() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_hot_key_is_named_and_causes_no_copies() {
     for (nodes, read_fraction) in [(3, 0.9), (6, 0.0), (6, 0.9), (24, 0.0)] {
         let mut cluster = settled(nodes, "");
@@ -188,6 +200,7 @@ fn a_hot_key_is_named_and_causes_no_copies() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn reads_weigh_on_the_replica_that_serves_them() {
     // Only two replicas can serve the reads of zone a, and they start on the same node.
     let mut cluster = settled(6, "abc");
@@ -211,6 +224,7 @@ fn reads_weigh_on_the_replica_that_serves_them() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn one_shard_splits_only_when_it_saturates_its_node_and_an_etcd_keyspace_never() {
     let etcd = CreateKeyspaceRequest { etcd: true, ..Default::default() };
     for (request, splits) in [(hashed(1), true), (range(), true), (etcd, false)] {
@@ -227,6 +241,7 @@ fn one_shard_splits_only_when_it_saturates_its_node_and_an_etcd_keyspace_never()
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_daily_cycle_splits_once_and_its_end_merges_the_shards_again() {
     let mut cluster = grown(6, "abc", Workload::uniform(0.0), 1);
     for day in 0..4 {
@@ -247,6 +262,7 @@ fn a_daily_cycle_splits_once_and_its_end_merges_the_shards_again() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_restart_or_a_burst_moves_nothing() {
     for reads in [Reads::Leader, Reads::AnyVoter] {
         let mut cluster = grown(6, "", Workload { reads, ..Workload::uniform(2_000.0) }, 1);
@@ -269,6 +285,7 @@ fn a_restart_or_a_burst_moves_nothing() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn settings_and_placements_hold_under_load() {
     let start = || grown(6, "abc", Workload::uniform(2_000.0), 1);
     let mut cluster = start();

@@ -20,6 +20,7 @@ fn ingest(cluster: &mut Cluster, keyspace: u32, bytes_per_second: u64) -> Change
 }
 
 #[test]
+#[ignore = "full tier"]
 fn replicas_leave_a_small_disk_before_it_is_full() {
     for (nodes, zones, small) in [(4, "", 400 * MIB), (4, "", 4 * GIB), (6, "abc", 2 * GIB)] {
         let mut cluster = Cluster::found(nodes, zones, 1);
@@ -49,6 +50,7 @@ fn replicas_leave_a_disk_that_other_files_fill_even_while_a_node_is_down() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn splits_keep_up_with_ingest_while_nodes_are_filled() {
     for (mib_per_second, is_range) in [(4, false), (30, false), (30, true)] {
         let mut cluster = Cluster::found(3, "", 1);
@@ -77,6 +79,7 @@ fn an_uneven_split_by_an_operator_stops_no_automatic_one_and_is_never_undone() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_queue_keeps_few_shards_and_ends_with_the_users() {
     let mut cluster = settled(6, "abc");
     let request = CreateKeyspaceRequest { split_at: vec![key(2_000).to_vec().into()], ..range() };
@@ -97,6 +100,7 @@ fn a_queue_keeps_few_shards_and_ends_with_the_users() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn small_shards_merge_unless_the_data_returns_every_day() {
     for merges in [true, false] {
         let mut cluster = settled(4, "");
@@ -115,6 +119,7 @@ fn small_shards_merge_unless_the_data_returns_every_day() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_oversized_shard_and_the_limit_of_shards_are_named() {
     let mut cluster = Cluster::found(3, "", 1);
     cluster.change(0, |it| it.bytes[7] = 600 * MIB);

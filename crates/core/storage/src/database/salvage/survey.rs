@@ -7,6 +7,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use crate::codec::is_zero;
+
 use super::file::SledFile;
 use super::mend;
 use super::page::{DEFAULT_LEAF, DEFAULT_ROOT, Fragment, Node, PageTable, is_well_formed};
@@ -251,9 +253,4 @@ fn find_message(bytes: &[u8], from: usize, segment: Option<u64>) -> Option<(usiz
             .map_or(header.segment < i64::MAX as u64 / SEGMENT, |number| number == header.segment);
         (is_wanted && header.is_intact(&bytes[at..])).then_some((at, header.segment))
     })
-}
-
-fn is_zero(bytes: &[u8]) -> bool {
-    const ZEROS: &[u8] = &[0; 4 << 10];
-    bytes.chunks(ZEROS.len()).all(|chunk| ZEROS.starts_with(chunk))
 }

@@ -132,6 +132,7 @@ async fn only_a_peer_may_open_a_connection_with_a_backlog_of_resets() {
 }
 
 #[tokio::test]
+#[ignore = "full tier"]
 async fn only_a_peer_may_keep_finishing_requests_that_were_already_rejected() {
     let run = async |path| {
         let mut socket = connect(CALLS + 1, 0).await;
