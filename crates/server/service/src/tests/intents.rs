@@ -207,11 +207,13 @@ fn a_key_that_stays_locked_fails_requests_on_every_path() {
         all.retain(|asked| !matches!(asked.request, Sent::Cancel(_)));
         all.push(one(Operation::Get(GetRequest { key: "k".into(), ..Default::default() })));
         let each = paths.iter().flat_map(|path| all.iter().map(move |asked| (path, asked)));
-        join_all(each.map(async |(path, asked)| {
+        join_all(each.zip(0..).map(async |((path, asked), number)| {
+            // A node answers 100 ms before the deadline, which is too little for all at once.
+            let timeout = Duration::from_millis(2_000 + 40 * number);
             let is_get = matches!(asked.request, Sent::Operation(Operation::Get(_)));
             // A pipelined write must fail long before its deadline.
             let is_brief = path.name.contains("stream") && !is_get;
-            let ended = path.ask(asked, if is_brief { TIMEOUT } else { Duration::from_secs(2) });
+            let ended = path.ask(asked, if is_brief { TIMEOUT } else { timeout });
             let ended = tokio::time::timeout(TIMEOUT / 2, ended).await.unwrap();
             let Ended::Failed(failure) = ended else { panic!("{}: {ended:?}", path.name) };
             let expected = asked.subject.report(Failure::of(Reason::KeyLocked, ""));
