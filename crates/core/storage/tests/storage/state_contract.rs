@@ -214,7 +214,7 @@ impl Run {
             }
             Step::EnableTables(true) => self.node.database.raise_cluster_version(VALUE_FILES_LEVEL),
             Step::EnableTables(false) => {
-                self.other.database.raise_cluster_version(VALUE_FILES_LEVEL)
+                self.other.database.raise_cluster_version(VALUE_FILES_LEVEL);
             }
             Step::FreezeToCompact => self.job = self.node.store.freeze_to_compact().or(self.job),
             Step::Run => {
