@@ -30,7 +30,7 @@ _TIMEOUT = 60
 _STARTS_MAX = 3
 
 
-@pytest.fixture(scope="session")  # type: ignore[misc, unused-ignore]
+@pytest.fixture(scope="session")  # type: ignore[untyped-decorator, unused-ignore]
 def quorate_endpoint(tmp_path_factory: Any) -> Iterator[str]:
     """The address of a single node on a free port, which all tests of a pytest run share."""
     for _ in range(_STARTS_MAX):
@@ -44,7 +44,7 @@ def quorate_endpoint(tmp_path_factory: Any) -> Iterator[str]:
     raise RuntimeError(f"kvnode did not start:\n{(directory / 'log').read_text()}")
 
 
-@pytest.fixture  # type: ignore[misc, unused-ignore]
+@pytest.fixture  # type: ignore[untyped-decorator, unused-ignore]
 def quorate_keyspace(quorate_endpoint: str) -> Iterator[str]:
     """The name of an empty keyspace, which is dropped after the test."""
     with connect(quorate_endpoint, timeout=_TIMEOUT) as db:
@@ -53,7 +53,7 @@ def quorate_keyspace(quorate_endpoint: str) -> Iterator[str]:
         db.drop_keyspace(name, missing_ok=True)
 
 
-@pytest.fixture  # type: ignore[misc, unused-ignore]
+@pytest.fixture  # type: ignore[untyped-decorator, unused-ignore]
 def quorate_db(quorate_endpoint: str, quorate_keyspace: str) -> Iterator[Client]:
     """A blocking client for `quorate_keyspace`."""
     with connect(quorate_endpoint, keyspace=quorate_keyspace, timeout=_TIMEOUT) as db:
